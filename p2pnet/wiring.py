@@ -46,7 +46,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     # Training, by strategy: the orchestrator's side.
     "training strategy": {
         "synchronous": "p2pnet.orchestrator.training.synchronous:SynchronousTraining",
-        "diloco": "p2pnet.rounds.open_swarm.coordinator:DilocoTraining",
+        "diloco": "p2pnet.rounds.swarm.coordinator:DilocoTraining",
         "community": "p2pnet.rounds.community.orchestrator.coordinator:CommunityTraining",
     },
     # Which networks a node hosts.

@@ -65,7 +65,7 @@ def test_max_length_selects_packed_training_in_one_place() -> None:
     assert found == {
         "graph/draft.py": 1,  # `is_packed`
         "graph/spec.py": 1,  # a spec's key, before there are settings
-        "training/data/data_sources.py": 2,  # the option of `TrainingData`
+        "training/data/training_data.py": 2,  # the option of `TrainingData`
     }
 
 

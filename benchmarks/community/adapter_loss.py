@@ -144,15 +144,15 @@ async def _in_rounds(
     # A tenth of the updates is replayed. No speed is known before the first round.
     given = Conditions(trainers, trainers / 1.1, has_aggregator=True)
     while start.step < job.last_step:
-        updates, units = {}, []
+        updates, reports = {}, []
         ledger.begin(plan_round(ledger.view(start.step, given), speeds))
         given = replace(given, speed=1.0, overhead_s=OVERHEAD_SAMPLES)
         for peer, assigned in ledger.plan.assignments.items():
             rows = np.concatenate(assigned.positions)
-            update, unit = await loop.train(start, peer, (data[0][rows], data[1][rows]), assigned)
-            updates[peer] = size_of(unit), update
-            units.append(unit)
-        step = ledger.conclude(units, speeds)
+            update, report = await loop.train(start, peer, (data[0][rows], data[1][rows]), assigned)
+            updates[peer] = size_of(report), update
+            reports.append(report)
+        step = ledger.conclude(reports, speeds)
         terms = start.terms if assigned.is_gradient else None
         states, _ = outer_step.apply_outer_step(
             start.graph,

@@ -50,7 +50,7 @@ def coarse_time(polls: int, chunks: int) -> Iterator[None]:
     """Applies these factors within the `with` block."""
     tables = (_POLLS, polls), (_FREQUENT, _FREQUENT_FACTOR * polls), (_CHUNKS, chunks)
     # A module that is imported during the block would keep the changed values.
-    for name in ("rounds.worker", "rounds.open_swarm.coordinator"):
+    for name in ("rounds.worker", "rounds.swarm.coordinator"):
         import_module(f"p2pnet.{name}")
     constants = [
         (name, vars(import_module(f"p2pnet.{module}"))[name], factor)

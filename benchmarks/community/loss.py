@@ -190,17 +190,17 @@ async def _in_rounds(
         while start.step < job.last_step:
             view = ledger.view(start.step, given)
             speeds = {f"peer{n}": speed for n in range(min(next(turns), view.slots))}
-            updates, units = {}, []
+            updates, reports = {}, []
             ledger.begin(plan_round(view, speeds))
             for peer, assigned in ledger.plan.assignments.items():
                 rows = np.concatenate(assigned.positions)
-                update, unit = await loop.train(
+                update, report = await loop.train(
                     start, peer, (data[0][rows], data[1][rows]), assigned
                 )
                 updates[peer] = len(rows), update
-                units.append(unit)
+                reports.append(report)
             lengths.append(ledger.plan.steps)
-            step = ledger.conclude(units, speeds)
+            step = ledger.conclude(reports, speeds)
             new, _ = outer_step.apply_outer_step(
                 start.graph, start.states, updates, step, start.step, job_steps=job.begin.steps
             )

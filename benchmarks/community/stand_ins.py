@@ -32,7 +32,7 @@ from p2pnet.rounds.algorithm.inner_loop import InnerLoop, Progress, RoundStart
 from p2pnet.rounds.host import round_samples
 from p2pnet.rounds.host.round_samples import locate
 from p2pnet.rounds.host.round_trainer import RoundTrainer
-from p2pnet.v1.pnode_pb2 import Unit
+from p2pnet.v1.pnode_pb2 import UpdateReport
 from p2pnet.vnode.state import PARAM, encode_state, view_state
 
 _VECTOR = f"{PARAM}weight"
@@ -96,7 +96,7 @@ async def _train(
     data: object,
     assignment: Assignment,
     progress: Progress,
-) -> tuple[bytes, Unit]:
+) -> tuple[bytes, UpdateReport]:
     """Stands for `InnerLoop.train`. Like the real result, this one follows from seed and steps."""
     costs, began = meter.costs, loop_time()
     await asyncio.to_thread(meter.owe_per_parameter, "load")
@@ -126,7 +126,7 @@ async def _train(
             after[vnode] = encode_state({_VECTOR: weights + change}, 0)
     encode = outer_step.encode_pseudo_gradient
     update = await asyncio.to_thread(encode, start.graph, start.states, after, start.step)
-    return update, Unit(
+    return update, UpdateReport(
         steps=progress.steps,
         samples=assignment.samples,
         loss=1.0,

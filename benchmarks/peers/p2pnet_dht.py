@@ -95,7 +95,7 @@ def _body(number: int) -> bytes:
         network_id=network_id_of(grant),
         name=_name(number),
         manifest=grant,
-        epoch=1,
+        term=1,
         orchestrator=_AUTHOR.peer_id,
         vnodes=["fc1", "act1"],
         state_url="peers:",

@@ -18,12 +18,17 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import with_timeout
+from p2pnet.client.inference.chat_lookup import find_for_chat
+from p2pnet.client.inference.prompt_choice import store_choice
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.session import Session
 from p2pnet.community.dataset_withdrawal import withdraw
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.from_torch.torch_settings import described_loss, described_optimizer
+from p2pnet.graph.colocation import is_same, regrouped
+from p2pnet.graph.draft import OFF, check_id
+from p2pnet.graph.swarm_defaults import spec_defaults
 from p2pnet.hops.tensors import Array
 from p2pnet.inspection.dataset_listing import list_rows, row_of
 from p2pnet.inspection.describe import member_json
@@ -229,10 +234,7 @@ class AsyncClient(Governance, ModelImporter):
             SpecError: the network is invalid. The message says where.
             UsageError: the name is taken, or the swarm is too small for the network.
         """
-        from p2pnet.graph.colocation import is_same, regrouped
-        from p2pnet.graph.draft import OFF, check_id
         from p2pnet.graph.spec import load_spec, with_access
-        from p2pnet.graph.swarm_defaults import spec_defaults
 
         policy = await with_timeout(self.session.policy())
         policy.check_submitter(self.owner().peer_id)
@@ -327,7 +329,7 @@ class AsyncClient(Governance, ModelImporter):
         graph = await (await self.network(model)).graph() if model else None
         source = whole_dataset(await recognize(data, columns=columns, label=label), "register_data")
         dataset = await source.register(self.session, owner, name, graph, license)
-        return await row_of(self.session, dataset, await datasets.keepers(self.session, dataset))
+        return await row_of(self.session, dataset, await datasets.holders_of(self.session, dataset))
 
     async def preview_data(
         self,
@@ -418,9 +420,6 @@ class AsyncClient(Governance, ModelImporter):
                 when it cannot. In a community, either is stored for all your later chats and
                 programs. To restrict only one network, use `AsyncNetwork.local`.
         """
-        from p2pnet.client.inference.chat_lookup import find_for_chat
-        from p2pnet.client.inference.prompt_choice import store_choice
-
         await store_choice(self.session, local)
         network = AsyncNetwork(self, await find_for_chat(self.session, name, local=bool(local)))
         return network.local() if local else network

@@ -52,8 +52,8 @@ from p2pnet.net.bridge import AsyncioThread
 from p2pnet.platforms.processes import next_of
 from p2pnet.records.manifest import community_of
 from p2pnet.training.audit.audited_run import Audit
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.intake import recognize
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import EpochBatches, Recognized, epochs_of
 
 if TYPE_CHECKING:

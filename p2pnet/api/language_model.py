@@ -23,9 +23,18 @@ from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo, NetworkRef
 from p2pnet.client.release_checks import check_digest, signed_digest
 from p2pnet.client.results import Comparison, InferredTable, Reply
+from p2pnet.data.references import with_choice
 from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.language.export.staging import check_unused
+from p2pnet.language.export.weight_stream import WeightStream
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.language.weight_format import suggesting_format
+from p2pnet.training.quality.chat_format import ChatFormat
+from p2pnet.training.quality.reply_cache import ReplyCache
+from p2pnet.training.tasks.input_rows import questions_in
+from p2pnet.vnode.inference.sampling import Sampling
 
 if TYPE_CHECKING:
     from p2pnet.data.labels import Names
@@ -49,7 +58,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
     ) -> None:
         super().__init__(client, info)
         self._tokenizer = tokenizer  # downloaded at first use, unless an import already has it
-        self._writer: TextGenerator | None = None
+        self._generator: TextGenerator | None = None
         self._draft_model: DraftModel | None = None
 
     async def generate(
@@ -75,10 +84,9 @@ class LanguageModel(NetworkInference, NetworkWeights):
             UsageError: the network is not a language model.
         """
         from p2pnet.language.generation.generator import BEGINNING
-        from p2pnet.vnode.inference.sampling import Sampling
 
         await self._steps.finish()
-        writer = await self._new_writer()
+        writer = await self._new_generator()
         sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
         encoded = writer.tokenizer.encode(prompt or BEGINNING)
         async with aclosing(writer.text(encoded, sampling, endless=True)) as pieces:
@@ -114,8 +122,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
         Raises:
             UsageError: the network has no chat template, or the conversation is too long.
         """
-        from p2pnet.vnode.inference.sampling import Sampling
-
         if isinstance(messages, str):
             messages = [{"role": "user", "content": messages}]
         writer = await self.writer()
@@ -153,8 +159,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
             UsageError: the rows lack those columns.
             RemoteError: the hosts do not answer.
         """
-        from p2pnet.training.tasks.input_rows import questions_in
-
         model = await self._task_model(reply_length)
         wanted = [columns] if isinstance(columns, str) else columns
         questions = questions_in(rows, wanted, model.names)
@@ -185,7 +189,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
             ResourceError: the output cannot be written.
             RemoteError: the hosts do not answer.
         """
-        from p2pnet.data.references import with_choice
         from p2pnet.training.tasks.table_inference import infer_table
 
         ref = with_choice(str(source), columns=[columns] if isinstance(columns, str) else columns)
@@ -205,7 +208,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         await model.check(reply_length)
         return model
 
-    async def _judge_replies(
+    async def _score_whole_replies(
         self,
         names: Names,
         step: int,
@@ -213,11 +216,11 @@ class LanguageModel(NetworkInference, NetworkWeights):
         verbatim: Mapping[int, bool],
         mistakes: int,
     ) -> dict[str, Any]:
-        from p2pnet.training.tasks.reply_evaluation import judge_replies
+        from p2pnet.training.tasks.reply_evaluation import score_whole_replies
         from p2pnet.training.tasks.task_model import TaskModel
 
         model = TaskModel(await self._evaluation_router(), await self.tokenizer(), names, step)
-        return await judge_replies(model, samples, verbatim, mistakes)
+        return await score_whole_replies(model, samples, verbatim, mistakes)
 
     async def _last_step(self) -> int:
         """Returns the step of the last commit, and warns if more may follow."""
@@ -250,10 +253,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
 
     async def _chat_model(self) -> tuple[ChatModel, list[str]]:
         """Returns the model for a comparison, and the datasets that it was trained on."""
-        from p2pnet.training.quality.chat_format import ChatFormat
         from p2pnet.training.quality.chat_model import ChatModel
         from p2pnet.training.quality.job_examples import datasets_taught
-        from p2pnet.training.quality.reply_cache import ReplyCache
 
         if (chat := ChatFormat.of(await self.tokenizer())) is None:
             raise UsageError(
@@ -281,11 +282,11 @@ class LanguageModel(NetworkInference, NetworkWeights):
 
     async def writer(self) -> TextGenerator:
         """Returns the generator behind `chat`, which reuses KV caches for shared prefixes."""
-        if self._writer is None:
-            self._writer = await self._new_writer(together=True)
-        return self._writer
+        if self._generator is None:
+            self._generator = await self._new_generator(together=True)
+        return self._generator
 
-    async def _new_writer(self, *, together: bool = False) -> TextGenerator:
+    async def _new_generator(self, *, together: bool = False) -> TextGenerator:
         from p2pnet.language.generation.draft_model import DraftModel, serve_locally
         from p2pnet.language.generation.generator import TextGenerator
 
@@ -310,8 +311,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.language.export.checkpoint_writer import write_checkpoint
         from p2pnet.language.export.provenance import Provenance
         from p2pnet.language.export.released_adapter import ReleasedAdapter
-        from p2pnet.language.export.staging import check_unused
-        from p2pnet.language.export.weight_stream import WeightStream
 
         is_file, network = path.suffix.lower() == GGUF, self._network
         check_unused(path, is_file=is_file)  # before anything is downloaded
@@ -378,7 +377,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
             ForgedError: the network is a release, and its weights differ from the signed ones.
         """
         from p2pnet.language.export.frozen_network import merge_network
-        from p2pnet.language.weight_format import suggesting_format
 
         await self._steps.finish()
         network = self._network
@@ -457,7 +455,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
         """Checks and stores text files with another chat template. Returns their dataset's id."""
         from p2pnet.language import import_export
         from p2pnet.language.end_tokens import warn_of_missing_end
-        from p2pnet.language.text.tokenizer import PretrainedTokenizer
 
         session, owner = self._network.session, self._network.owner()
         (await with_timeout(session.policy())).check_submitter(owner.peer_id)

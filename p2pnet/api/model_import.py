@@ -20,10 +20,16 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo, NetworkRef, network_name
 from p2pnet.errors import UsageError
+from p2pnet.graph import community_presets as presets
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import ROUND_STEPS
+from p2pnet.graph.swarm_defaults import default_access, default_check
+from p2pnet.language.export import base_model
+from p2pnet.language.models.architecture import Design
+from p2pnet.language.text.tokenizer import PretrainedTokenizer, with_draft_model
+from p2pnet.language.weight_format import suggesting_format
 from p2pnet.records.manifest import open_manifest
 
 
@@ -90,9 +96,7 @@ class ModelImporter(Connected):
             UsageError: the files cannot be read, the name is taken, or the swarm is too small.
                 Memory is checked before any weights are downloaded.
         """
-        from p2pnet.graph import community_presets as presets
         from p2pnet.graph.spec import with_access
-        from p2pnet.graph.swarm_defaults import default_access, default_check
         from p2pnet.language import import_export, import_fit
         from p2pnet.language.checkpoints.checkpoint import (
             Checkpoint,
@@ -103,15 +107,11 @@ class ModelImporter(Connected):
         )
         from p2pnet.language.checkpoints.model_files import TEMPLATE
         from p2pnet.language.end_tokens import warn_of_missing_end, warn_of_untrained_end
-        from p2pnet.language.export import base_model
         from p2pnet.language.export.provenance import Provenance
         from p2pnet.language.from_scratch import new_model
         from p2pnet.language.generation.draft_model import find_draft_model
-        from p2pnet.language.models.architecture import Design
         from p2pnet.language.models.families import FINE_TUNING_LR
         from p2pnet.language.models.pretraining import pretraining_optimizer
-        from p2pnet.language.text.tokenizer import PretrainedTokenizer, with_draft_model
-        from p2pnet.language.weight_format import suggesting_format
 
         if from_scratch:
             if train or weights not in ("", "float32"):

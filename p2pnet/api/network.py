@@ -21,9 +21,9 @@ from p2pnet.inspection.network_json import where_json
 from p2pnet.log.tickets import new_ticket
 from p2pnet.records.access import TICKET_MS_MAX
 from p2pnet.training import commits
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.intake import Data, recognize, whole_dataset
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import all_samples
 from p2pnet.training.feeder.step_queue import QueuedBatch, StepQueue
 from p2pnet.v1 import orchestrator_pb2

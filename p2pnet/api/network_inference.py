@@ -21,8 +21,8 @@ from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.hops.tensors import Array
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.intake import recognize
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import Recognized, all_samples
 from p2pnet.training.evaluation import ErrorMetrics, evaluate, score_json
 from p2pnet.training.jobs import reward_terms
@@ -179,7 +179,7 @@ class NetworkInference(NetworkBase):
             )
             figures |= errors.figures(score)
             if errors.verbatim and graph.tokenizer and (samples := samples_of(x, y)):
-                figures |= await self._judge_replies(
+                figures |= await self._score_whole_replies(
                     names, step, samples, errors.verbatim, mistakes
                 )
         if (release := self.info.release) is not None:
@@ -187,7 +187,7 @@ class NetworkInference(NetworkBase):
         more = {"samples": len(y), "answers": int(score.answers), **figures}
         return score_json(score, graph) | more | {"classes": list(names.classes)}
 
-    async def _judge_replies(
+    async def _score_whole_replies(
         self,
         names: Names,
         step: int,

@@ -37,10 +37,10 @@ from p2pnet.training.audit.audited_run import Audit, AuditedRun
 from p2pnet.training.batch_size import GRPO_BATCH_SIZE, usual_batch_size
 from p2pnet.training.batches import as_array
 from p2pnet.training.data.community_data import mix_references
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.epoch_size import loaded_size, stored_size
 from p2pnet.training.data.intake import Data, job_data, recognize
 from p2pnet.training.data.overlap import overlap_message, overlap_warning
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import Batches, Epochs, Recognized, all_samples, epochs_of
 from p2pnet.training.expected_time import state_recipe
 from p2pnet.training.feeder.step_queue import QueuedBatch

@@ -51,6 +51,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+from p2pnet.base.owned_files import is_dedicated, protect_files
 from p2pnet.errors import NewerError, ResourceError, UsageError, file_errors
 from p2pnet.platforms import files
 from p2pnet.platforms.file_systems import keeps_permissions
@@ -154,8 +155,6 @@ class DataDir:
         self._lock = lock
 
     def _protect(self) -> None:
-        from p2pnet.base.owned_files import is_dedicated, protect_files
-
         if not protect_folder(self.path, is_dedicated=is_dedicated(self.path)):
             raise ResourceError(
                 f"other users can change the files in {self.path}: choose a new or empty "

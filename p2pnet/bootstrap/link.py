@@ -22,7 +22,7 @@ from p2pnet.base.keys import is_peer_id, sha256
 from p2pnet.base.text import unwrapped
 from p2pnet.errors import MalformedError
 from p2pnet.net.multiaddr import can_dial, encode, is_loopback, is_private, named, parse
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 from p2pnet.v1.swarm_pb2 import SwarmKey
 
 SCHEME = "p2pnet:"
@@ -223,7 +223,9 @@ def widest_scope(addrs: Iterable[str]) -> str:
     return min(map(_scope_of, addrs), key=SCOPES.index, default=LOOPBACK)
 
 
-def choose_addrs(members: Sequence[Advert], trusted: Collection[str], me: str) -> tuple[str, ...]:
+def choose_addrs(
+    members: Sequence[MemberRecord], trusted: Collection[str], me: str
+) -> tuple[str, ...]:
     """Chooses the addresses for a new link from the records of live members.
 
     Public addresses come first, and loopback ones count only if there are no others. Within a scope
@@ -247,7 +249,7 @@ def choose_addrs(members: Sequence[Advert], trusted: Collection[str], me: str) -
     return tuple([addr for addr in best if _scope_of(addr) != LOOPBACK] or best)
 
 
-def publishable_addrs(trusted: Sequence[Advert]) -> tuple[str, ...]:
+def publishable_addrs(trusted: Sequence[MemberRecord]) -> tuple[str, ...]:
     """Like `choose_addrs`, for a link on the web: only trusted nodes' own, of the widest scope.
 
     The public addresses of a node behind NAT are its relays', and so may be volunteers'.

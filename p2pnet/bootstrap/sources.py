@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from p2pnet import wiring
+from p2pnet.base.installation import install_command
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.base.text import decode_text, unwrapped
+from p2pnet.bootstrap import introduction, remote
 from p2pnet.bootstrap.link import DNSADDR, Link, SwarmLink, is_link, parse_any_link, redacted
 from p2pnet.errors import MalformedError, UnreachableError, UsageError, reraised
 from p2pnet.net.multiaddr import encode, parse
@@ -225,8 +227,6 @@ def parse_hivemind_source(source: str) -> HivemindSource:
     Raises:
         MalformedError: invalid, or without /p2p/ in its multiaddr.
     """
-    from p2pnet.bootstrap import introduction
-
     addr, _, name = source.removeprefix(HIVEMIND_PREFIX).partition("#")
     check_hivemind(addr)
     name = name or introduction.MAIN
@@ -243,7 +243,6 @@ def check_hivemind(addr: str) -> None:
 
 def check_installed() -> None:
     """Raises UsageError if hivemind is not installed. Does not import it."""
-    from p2pnet.base.installation import install_command
 
     if system.NAME == "Windows":
         raise UsageError("hivemind does not run on Windows: use a node on Linux or in WSL for it")
@@ -308,8 +307,6 @@ def _text_of(data: bytes) -> str:
 
 def _read_remote(source: str) -> Bootstrap:
     """Reads a URL or a /dnsaddr/; raises UnreachableError and MalformedError."""
-    from p2pnet.bootstrap import remote
-
     if source.startswith(DNSADDR):
         return parse_list("\n".join(remote.resolve(source)), source)
     text = _text_of(remote.fetch(source, LIST_BYTES_MAX + 1))

@@ -14,6 +14,7 @@ from functools import partial
 import click
 
 from p2pnet import __version__
+from p2pnet.cli.help_layout import main_sections
 from p2pnet.cli.log import TextLines, dated, plain, print_error
 from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.output_queue import queued_output
@@ -49,8 +50,6 @@ class _Root(CommandGroup):
     """The `p2pnet` command. It imports a subcommand only to list or run it."""
 
     def sections(self, context: click.Context) -> Mapping[str, Sequence[str]]:
-        from p2pnet.cli.help_layout import main_sections
-
         return main_sections(with_all=shows_all(context))
 
 

@@ -53,7 +53,7 @@ def audit(
     why: why the result is imprecise, or that the network was trained on other batches
     """
     from p2pnet.inspection.describe import fields
-    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.data.training_data import TrainingData
 
     data = TrainingData(refs, max_length=max_length)
     with common.connect() as client:

@@ -17,6 +17,7 @@ from p2pnet.base.units import format_size
 from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled
+from p2pnet.errors import UsageError
 from p2pnet.platforms.paths import is_checkpoint
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def register(
     JSON: the dataset.
     """
     from p2pnet.records.readers import readers_of_new_dataset
-    from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData
+    from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 
     if not name or (ref is None) == (named is None):
         raise click.UsageError("give the data and one name for it: NAME REF, or REF --name NAME")
@@ -139,7 +140,7 @@ def list_(common: CommonOptions) -> None:
 @client_options
 def show(name: str, common: CommonOptions) -> None:
     """Show a stored dataset and its holders, or local data named as for `train --data`."""
-    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.data.training_data import TrainingData
 
     found = TrainingData(name)
     if (row := found.about()) is None:
@@ -293,7 +294,6 @@ def _client_if_needed(
     from p2pnet.data.datasets import is_local
     from p2pnet.data.mixtures import split_weight
     from p2pnet.data.references import rows_of, share_of
-    from p2pnet.errors import UsageError
 
     places = [share_of(split_weight(ref)[0])[0] for ref in refs]
     names = [rows_of(place)[0] for place in places if not (is_text(place) or is_local(place))]

@@ -10,8 +10,10 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from p2pnet.base.command_advice import UnclearColumnsError
+from p2pnet.base.installation import how_to_complete
 from p2pnet.base.memory_advice import FitsWithError
 from p2pnet.errors import NotFoundError, P2PNetError, SpecError
+from p2pnet.node.torch_check import cannot_load
 from p2pnet.platforms.terminal import command_line
 
 if TYPE_CHECKING:
@@ -33,12 +35,8 @@ def message_of(error: Exception) -> str:
         )
     library = (error.name or "").split(".")[0] if isinstance(error, ModuleNotFoundError) else ""
     if library not in ("", "p2pnet"):  # as in a light install
-        from p2pnet.base.installation import how_to_complete
-
         return f"this command needs {library}: {how_to_complete()}"
     if _is_from_importing_torch(error):
-        from p2pnet.node.torch_check import cannot_load
-
         return cannot_load(f"{type(error).__name__}: {error}")
     return (
         f"internal error ({type(error).__name__}: {error}); run `p2pnet --debug …` for a traceback"

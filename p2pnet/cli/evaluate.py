@@ -87,7 +87,7 @@ def evaluate(
     learned_little: whether it has under half of the new examples right, which also warns
     changes: some replies, each {"kind", "question", "before", "after"}
     """
-    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.data.training_data import TrainingData
     from p2pnet.training.quality.comparison_text import comparison_lines
 
     if against:

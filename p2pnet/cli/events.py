@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from p2pnet.base.datadir import write_shared
 from p2pnet.base.text import printable
 from p2pnet.cli.options import (
     Command,
@@ -101,7 +102,6 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     out_of_order: empty unless a clock is hours off or a peer reports false events
     """
     from p2pnet.base.clock import wall_ms
-    from p2pnet.base.datadir import write_shared
     from p2pnet.base.keys import short
     from p2pnet.inspection import node_events
     from p2pnet.inspection import trace as ask

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from p2pnet.api.blocking import Network
     from p2pnet.graph.compiled import CompiledGraph
     from p2pnet.hops.tensors import Array
-    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.data.training_data import TrainingData
 
 TABLES = (".csv", ".parquet")
 MISSING_SHOWN = 8
@@ -239,7 +239,7 @@ def _read_one(ref: str) -> Array | TrainingData:
     from p2pnet.data.arrays import ARRAY_SUFFIXES
     from p2pnet.data.downloads import URLS, downloaded, name_in
     from p2pnet.data.images import has_images
-    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.data.training_data import TrainingData
 
     suffix = name_in(ref).suffix.lower()
     is_other = suffix not in ARRAY_SUFFIXES and os.path.isfile(ref) and not has_images(ref)
@@ -253,7 +253,7 @@ def _read_one(ref: str) -> Array | TrainingData:
 
 def _fetch(x: Any, network: Network, name: str = "") -> Any:
     """Replaces dataset references by their input arrays."""
-    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.data.training_data import TrainingData
 
     if isinstance(x, dict):
         return {name: _fetch(value, network, name) for name, value in x.items()}

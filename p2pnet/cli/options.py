@@ -15,6 +15,7 @@ import click
 
 from p2pnet.base.datadir import default_data_dir
 from p2pnet.cli import still_working
+from p2pnet.cli.help_layout import write_commands, write_description, write_options
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
 
@@ -110,8 +111,6 @@ class Command(click.Command):
             self.params.append(help_all_option(" and ".join(omitted)))
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from p2pnet.cli.help_layout import write_description
-
         write_description(formatter, self.example, self.help or "", with_json=shows_all(ctx))
 
 
@@ -127,8 +126,6 @@ class SectionedCommand(Command):
         self.sections = {heading: flags.split() for heading, flags in sections.items()}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from p2pnet.cli.help_layout import write_options
-
         write_options(formatter, ctx, self.sections)
 
 
@@ -150,8 +147,6 @@ class CommandGroup(Command, click.Group):
         return {"Commands": self.list_commands(context)}
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        from p2pnet.cli.help_layout import write_commands
-
         write_commands(formatter, self.commands, self.sections(context))
 
 

@@ -11,6 +11,7 @@ import click
 
 from p2pnet.base.memory_advice import FitsWithError, refusal_text
 from p2pnet.base.text import counted
+from p2pnet.base.units import format_duration, format_size
 from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import (
     WEIGHT_FORMAT,
@@ -142,7 +143,7 @@ def plan(
         raise UsageError("--epochs and --rehearsal describe a job: add --adapter r=8 and --data")
     if adapter:
         from p2pnet.training.adapter_plan import plan_adapter
-        from p2pnet.training.data.data_sources import TrainingData
+        from p2pnet.training.data.training_data import TrainingData
         from p2pnet.training.fine_tuning import FineTuning
 
         request = FineTuning.parse(
@@ -208,7 +209,6 @@ def _check_disk(found: dict[str, Any]) -> None:
 
 
 def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
-    from p2pnet.base.units import format_duration
     from p2pnet.training.expected_time import recipe_text
 
     yield f"{found['name']} fits{'' if found['imported'] else ', once the model is imported'}."
@@ -229,7 +229,6 @@ def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
 
 
 def _training_text(found: dict[str, Any]) -> Iterator[str]:
-    from p2pnet.base.units import format_duration, format_size
     from p2pnet.client.callbacks import format_rate
 
     training, hosts = found["training"], found["training"]["hosts"]
@@ -264,7 +263,6 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
 
 
 def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
-    from p2pnet.base.units import format_duration, format_size
     from p2pnet.graph.round_needs import PROCESS_BYTES
 
     rounds = found["rounds"]
@@ -321,8 +319,6 @@ def _refusal(found: dict[str, Any]) -> UsageError:
 
 
 def _text(found: dict[str, Any]) -> Iterator[str]:
-    from p2pnet.base.units import format_size
-
     # Plain lines rather than a table fitted to the terminal, so that ids are not truncated.
     line = "{:16}  {:52}  {:>9}  {:>9}  {:>9}  {}"
     yield line.format("VNode", "Peer", "Memory", "Step", "Score", "Group").rstrip()

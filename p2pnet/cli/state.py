@@ -6,6 +6,7 @@ import click
 
 from p2pnet.cli.options import CommandGroup, CommonOptions, client_options, json_option
 from p2pnet.cli.output import print_result
+from p2pnet.errors import UsageError
 
 
 @click.group(cls=CommandGroup, example="state list file:///mnt/shared")
@@ -103,7 +104,6 @@ def copy(name: str, to: str, new_name: str | None, common: CommonOptions) -> Non
 
 
 def _check(url: str) -> None:
-    from p2pnet.errors import UsageError
     from p2pnet.storage.blob_store import store_exists
 
     if not store_exists(url):

@@ -30,7 +30,7 @@ from p2pnet.cli.options import (
 from p2pnet.cli.output import print_json
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.client.callbacks import Callback, epoch_line, format_rate, rollouts_line, score_line
-from p2pnet.errors import UsageError
+from p2pnet.errors import RefusedError, UsageError
 from p2pnet.platforms.paths import has_separator
 from p2pnet.platforms.terminal import command_line
 
@@ -230,7 +230,7 @@ def train(
         the weights; with --adapter also "network", the adapter's name
     {"network", "steps"}: all that --detach prints, with "seconds_left" if it has an estimate
     """
-    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.data.training_data import TrainingData
     from p2pnet.training.fine_tuning import FineTuning
 
     if validation_refs:
@@ -346,7 +346,6 @@ def _import_base(client: Client, path: Path) -> Network:
 
 def _digest_of(client: Client, network: Network) -> str | None:
     """Returns the `model_digest`, or None if the owner does not let this user read the weights."""
-    from p2pnet.errors import RefusedError
     from p2pnet.training.commits import logged_digest
     from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS
 

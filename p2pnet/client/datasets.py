@@ -136,7 +136,7 @@ async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> No
             if not holders:  # the others fetch it from the first
                 await _send_shards(session, peer_id, dataset, samples)
             elif not policy.is_private:
-                allow = data_pb2.KeepRequest(dataset=dataset.signed, new_holder=peer_id)
+                allow = data_pb2.StoreDatasetRequest(dataset=dataset.signed, new_holder=peer_id)
                 raise_refusal(await session.call(holders[0], allow, timeout_s=KEEP_TIMEOUT_S))
             await _ask_to_hold(session, peer_id, dataset, holders)
             holders.append(peer_id)
@@ -176,7 +176,7 @@ async def keep_for_proposal(
     session: Session, policy: Policy, dataset: OpenDataset, until_ms: int
 ) -> None:
     """As a governor, has the trusted nodes keep a dataset while a proposal to list it is open."""
-    request = data_pb2.KeepRequest(dataset=dataset.signed, proposed_until_ms=until_ms)
+    request = data_pb2.StoreDatasetRequest(dataset=dataset.signed, proposed_until_ms=until_ms)
     online = await online_trusted(session, policy)
     replies = await call_each(session, online, request, KEEP_TIMEOUT_S)
     if all(reply.HasField("refusal") for reply in replies.values()):
@@ -202,7 +202,7 @@ def _describe(samples: Samples, facts: Facts) -> records_pb2.Dataset:
     else:
         raise UsageError("tokenized samples are stored for a model: name it, with model=")
     about = deepcopy(facts)
-    del about.parts[:], about.columns[:]  # the facts may be an earlier descriptor
+    del about.shards[:], about.columns[:]  # the facts may be an earlier descriptor
     about.MergeFrom(shards)
     return about
 
@@ -213,8 +213,8 @@ def _describe_arrays(samples: Samples) -> records_pb2.Dataset:
     shards = [(sha256(shard), len(shard)) for shard in encode_shards(x, y, in_shard, names)]
     return records_pb2.Dataset(
         samples=len(x),
-        part_samples=in_shard,
-        parts=[digest for digest, _ in shards],
+        shard_samples=in_shard,
+        shards=[digest for digest, _ in shards],
         size_bytes=sum(size for _, size in shards),
         columns=[
             records_pb2.Column(dtype=str(side.dtype), shape=side.shape[1:]) for side in (x, y)
@@ -226,12 +226,12 @@ async def _send_shards(
     session: Session, peer_id: str, dataset: OpenDataset, samples: Samples
 ) -> None:
     if (tokens := samples_of(samples.x, samples.y)) is not None:
-        shards = token_shards.encode_shards(tokens, len(dataset.about.parts))
+        shards = token_shards.encode_shards(tokens, len(dataset.about.shards))
     else:
-        shards = encode_shards(samples.x, samples.y, dataset.about.part_samples, samples.names)
+        shards = encode_shards(samples.x, samples.y, dataset.about.shard_samples, samples.names)
     with working("uploading the data's shards") as work:
-        for number, digest in enumerate(dataset.about.parts):
-            work.count(number, len(dataset.about.parts))
+        for number, digest in enumerate(dataset.about.shards):
+            work.count(number, len(dataset.about.shards))
             shard = await asyncio.to_thread(next, shards)
             await session.put_shard(peer_id, dataset.signed, shard, digest)
 
@@ -244,9 +244,9 @@ async def ask_to_copy(
     *,
     is_contribution: bool = False,
     network_id: str = "",
-) -> data_pb2.KeepReply:
+) -> data_pb2.StoreDatasetReply:
     """Has a peer keep a dataset, and waits while it fetches the shards from `holders`."""
-    request = data_pb2.KeepRequest(
+    request = data_pb2.StoreDatasetRequest(
         dataset=dataset.signed,
         holders=holders,
         is_contribution=is_contribution,
@@ -273,7 +273,7 @@ async def find(session: Session, name: str) -> OpenDataset | None:
     return (await look_up(session, name))[0]
 
 
-async def keepers(session: Session, dataset: OpenDataset) -> list[str]:
+async def holders_of(session: Session, dataset: OpenDataset) -> list[str]:
     """Returns the peers that announce that they hold a dataset."""
     return (await look_up(session, dataset.dataset_id))[1]
 
@@ -399,7 +399,7 @@ async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[Samples,
         UsageError: the dataset has none of these rows. See also `fetch_near`.
     """
     dataset, holders = await existing(session, name)
-    samples, in_part = int(dataset.about.samples), int(dataset.about.part_samples)
+    samples, in_part = int(dataset.about.samples), int(dataset.about.shard_samples)
     start, stop, _ = rows.indices(samples)
     if stop <= start:
         raise UsageError(f"{name} has {samples} samples, and none from {start} to {stop}")
@@ -429,7 +429,7 @@ async def download(
     """
 
     async def fetch_shard(number: int) -> bytes:
-        digest, first = dataset.about.parts[number], number % len(holders)
+        digest, first = dataset.about.shards[number], number % len(holders)
         wait.why = f"at shard {number - wanted.start + 1} of {len(wanted)}"
         why: RemoteError | None = None
         denied: RefusedError | None = None
@@ -444,7 +444,7 @@ async def download(
         raise denied or UnreachableError(failed)
 
     get = partial(session.get_blob, dataset_id=dataset.dataset_id, network_id=network_id)
-    wanted = shards or range(len(dataset.about.parts))
+    wanted = shards or range(len(dataset.about.shards))
     with working("downloading a dataset") as wait:
         return await assemble(dataset.about, wanted, fetch_shard)
 

@@ -75,10 +75,10 @@ def _introduced(
     addrs: list[str] = []
     failed: list[RemoteError] = []
     rng = random.Random(os.urandom(32))
-    for way in hivemind_swarms:
+    for source in hivemind_swarms:
         try:
             with waiting("the hivemind swarm"):
-                found = trio.run(BOOTSTRAP_LOOKUP.load(), way, kad_protocol or KAD_PROTOCOL, rng)
+                found = trio.run(BOOTSTRAP_LOOKUP.load(), source, kad_protocol or KAD_PROTOCOL, rng)
         except RemoteError as error:
             failed.append(error)
         else:

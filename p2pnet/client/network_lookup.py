@@ -12,7 +12,7 @@ from p2pnet.client.connection import Connection
 from p2pnet.client.networks import NetworkInfo, belongs_to, info_of, runs_in
 from p2pnet.client.replicated_logs import QUERIED_MAX, find_logs, read_replicated_log
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.v1 import common_pb2, control_pb2, pnode_pb2, records_pb2
 
 DESCRIBE_TIMEOUT_S = 5.0
@@ -63,13 +63,13 @@ async def records_of(connection: Connection, name: str) -> list[NetworkInfo]:
                 network.name,
                 network.orchestrator,
                 tuple(network.vnodes),
-                network.epoch,
+                network.term,
                 network.state_url,
-                tuple(network.keepers),
+                tuple(network.log_replicas),
                 network.manifest,
             )
         )
-    policy = await connection.policy() if infos else OPEN_SWARM
+    policy = await connection.policy() if infos else SWARM_POLICY
     return [info for info in infos if belongs_to(policy, info)]
 
 

@@ -62,7 +62,7 @@ async def find_orchestrator(
             if lease is None:
                 continue
             if not lease.HasField("refusal"):
-                leases.append((lease.epoch, peer))
+                leases.append((lease.term, peer))
             elif lease.refusal.code == CLOSED:
                 closed.append(RefusedError(lease.refusal.detail, code=CLOSED))
             elif lease.refusal.host:

@@ -11,7 +11,7 @@ from p2pnet.base.units import format_size
 from p2pnet.client.session import GONE, Session
 from p2pnet.records.policy import Policy
 from p2pnet.v1.control_pb2 import MemberRow
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 _REMEDIES = {
     "subnet": (
@@ -38,7 +38,7 @@ async def participation(session: Session, memory_bytes: int = 0) -> dict[str, An
     if not policy.trusted or (await session.info()).peer_id not in policy.trusted:
         return {"left_out": {}, "warnings": []}
     rows = [row for row in await session.members() if row.state not in GONE]
-    records = [Advert.FromString(row.advert.payload) for row in rows]
+    records = [MemberRecord.FromString(row.member_record.payload) for row in rows]
     counts = Counter[str]()
     for row, record in zip(rows, records, strict=True):
         offer = record.capabilities
@@ -59,7 +59,7 @@ async def participation(session: Session, memory_bytes: int = 0) -> dict[str, An
     return {"left_out": dict(counts), "warnings": warnings + reach_warnings(policy, records)}
 
 
-def reach_warnings(policy: Policy, live: Iterable[Advert]) -> list[str]:
+def reach_warnings(policy: Policy, live: Iterable[MemberRecord]) -> list[str]:
     """Warns if all online trusted nodes are behind NAT. A private community has seats anyway."""
     reaches = {record.capabilities.reach for record in live if record.peer_id in policy.trusted}
     return [NONE_DIALABLE] if reaches == {"relayed"} and not policy.is_private else []

@@ -87,10 +87,10 @@ async def find_logs(
         rows.sort(key=lambda row: -row[0].next_slot)
         most = rows[0][0]
         if most.closed == closed:
-            away = tuple(replica for replica in most.keepers if replica not in alive)
+            away = tuple(replica for replica in most.log_replicas if replica not in alive)
             sources = tuple(source for _, source in rows)
             found[network_id] = ReplicatedLog(
-                network_id, most.name, tuple(most.keepers), sources, away, is_paused
+                network_id, most.name, tuple(most.log_replicas), sources, away, is_paused
             )
     return found
 
@@ -118,6 +118,6 @@ def status_of(log: ReplicatedLog, history: History) -> orchestrator_pb2.StatusRe
     where = [(vnode, host, False) for vnode, host in history.placement.items()]
     where += [(vnode, host, True) for vnode, them in history.standbys.items() for host in them]
     for vnode, host, standby in where:
-        status.locations.add(vnode=vnode, host=host, epoch=history.term, standby=standby)
+        status.locations.add(vnode=vnode, host=host, term=history.term, standby=standby)
     status.waits_for.extend(log.waits_for)
     return status

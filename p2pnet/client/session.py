@@ -86,7 +86,7 @@ _STALLED_STATES = ("waiting", "uncommitted")  # network states that a log withou
 _LONG_CALLS = {
     "Commit": "committing the network's weights",
     "Drain": "moving the VNodes away",
-    "Keep": "storing the dataset",
+    "StoreDataset": "storing the dataset",
     "Pause": "moving the VNodes away",
     "Submit": "placing and loading the network",
 }
@@ -199,30 +199,30 @@ class Session(Transfers):
         """Returns the peer ids of the live members that can host VNodes, in the node's order."""
         return [record.peer_id for record in await self.hosting_member_records()]
 
-    async def hosting_member_records(self) -> list[gossip_pb2.Advert]:
+    async def hosting_member_records(self) -> list[gossip_pb2.MemberRecord]:
         """Returns the member records of the live members that can host VNodes."""
         alive = await self.live_member_records()
         return [record for record in alive if record.grpc_targets and record.capabilities.hosting]
 
-    async def live_member_records(self) -> list[gossip_pb2.Advert]:
+    async def live_member_records(self) -> list[gossip_pb2.MemberRecord]:
         """Returns the member records of all live members."""
         rows = [row for row in await self.members() if row.state == "alive"]
-        return [gossip_pb2.Advert.FromString(row.advert.payload) for row in rows]
+        return [gossip_pb2.MemberRecord.FromString(row.member_record.payload) for row in rows]
 
-    async def present_member_records(self) -> list[gossip_pb2.Advert]:
+    async def present_member_records(self) -> list[gossip_pb2.MemberRecord]:
         """Like `live_member_records`, with the members that are only suspected."""
         rows = [row for row in await self.members() if row.state not in GONE]
-        return [gossip_pb2.Advert.FromString(row.advert.payload) for row in rows]
+        return [gossip_pb2.MemberRecord.FromString(row.member_record.payload) for row in rows]
 
     async def contact(self, peer_id: str) -> PeerContact:
         """Returns a peer's address and certificate; raises UnreachableError if it is unknown."""
         if peer_id not in self._contacts:
             reply = await self.ask_node(control_pb2.PeerRequest(peer_id=peer_id))
-            if not reply.HasField("advert"):
+            if not reply.HasField("member_record"):
                 raise UnreachableError(f"the local node does not know peer {short(peer_id)}")
             if reply.swarm_secret:  # the peer may never have shaken hands with the local node
                 self._dialer.also = (invitation_key(reply.swarm_secret), *self._keys)
-            record = gossip_pb2.Advert.FromString(reply.advert.payload)
+            record = gossip_pb2.MemberRecord.FromString(reply.member_record.payload)
             self._contacts[peer_id] = PeerContact(
                 peer_id,
                 tuple(record.grpc_targets),

@@ -217,7 +217,7 @@ async def submit(
 
 async def members_for(
     session: Session, policy: Policy, graph: CompiledGraph
-) -> list[gossip_pb2.Advert]:
+) -> list[gossip_pb2.MemberRecord]:
     """The live members that may orchestrate a new network, and hold its log and states.
 
     Raises:
@@ -297,14 +297,14 @@ async def _submit(
         try:
             reply = await session.call(peer_id, request, timeout_s=SUBMIT_TIMEOUT_S)
             raise_refusal(reply)
-            return replace(info, orchestrator=peer_id, term=reply.epoch)
+            return replace(info, orchestrator=peer_id, term=reply.term)
         except UnreachableError as error:
             problem = error
         except RefusedError as error:
-            if error.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
+            if error.code == common_pb2.REFUSAL_CODE_STALE_TERM:
                 # An earlier candidate, or its successor, has already claimed the network.
                 status = await session.status(info)
-                return replace(info, orchestrator=status.orchestrator, term=status.epoch)
+                return replace(info, orchestrator=status.orchestrator, term=status.term)
             if not is_not_orchestrator(error.code):
                 if request.states and error.code != common_pb2.REFUSAL_CODE_BUSY:
                     await reclaim(session, info.network_id, _holders(request.states))
@@ -353,7 +353,7 @@ async def _store_states(
     session: Session,
     manifest: common_pb2.Signed,
     states: States,
-    hosting: Sequence[gossip_pb2.Advert],
+    hosting: Sequence[gossip_pb2.MemberRecord],
     state_url: str,
     *,
     guarded: bool,
@@ -439,7 +439,7 @@ async def _ask_to_replicate(
     states: Sequence[common_pb2.BlobRef],
     then: Sequence[str],
 ) -> bool:
-    request = data_pb2.KeepStatesRequest(network_id=network_id, states=states, next=then)
+    request = data_pb2.StoreStatesRequest(network_id=network_id, states=states, next=then)
     reply = await session.call(peer_id, request, timeout_s=DESCRIBE_TIMEOUT_S)
     return not reply.HasField("refusal")
 
@@ -473,7 +473,7 @@ def new_manifest(
         pin=terms.pin,
         micro_batches=graph.micro_batches,
         compute_threads=1,
-        keepers=() if state_url else sorted(log_replicas),
+        log_replicas=() if state_url else sorted(log_replicas),
         state_url=state_url,
         limits=limits if limits.ByteSize() else None,
         community=terms.community,

@@ -36,7 +36,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.excerpts import Statuses, original_of
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 LOCAL_EVERY_S = 2.0
 INPUTS_EVERY_S = 0.5
@@ -243,7 +243,9 @@ async def _describe(
         if (original := original_of(held[name][0], statuses)).dataset_id != name:
             row.update(owner=original.author, excerpt_of=original.dataset_id)
     owners = {row["owner"] for row in found.values()}
-    members = (Advert.FromString(row.advert.payload) for row in await session.members())
+    members = (
+        MemberRecord.FromString(row.member_record.payload) for row in await session.members()
+    )
     nodes = {user_of(each.peer_id, each.capabilities.user): each.peer_id for each in members}
     names = await find_names(session, sorted(nodes[key] for key in owners & nodes.keys()))
     return community_view.datasets_of(wanted, found, nodes, names)

@@ -25,7 +25,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.policy import open_policy
 from p2pnet.records.release_numbers import numbered
 from p2pnet.v1.control_pb2 import FiguresReply, FiguresRequest
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
 OVERVIEW_EVERY_S, IDLE_OVERVIEW_S, RETRY_EVERY_S = 4.0, 300.0, 60.0
@@ -80,7 +80,7 @@ class CommunityState:
 
     async def _read_members(self, seen: Observed) -> None:
         rows = await self._session.members()
-        records = [Advert.FromString(row.advert.payload) for row in rows]
+        records = [MemberRecord.FromString(row.member_record.payload) for row in rows]
         up = {
             record.peer_id: record
             for row, record in zip(rows, records, strict=True)

@@ -22,7 +22,7 @@ from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
 from p2pnet.records.service import Service
 from p2pnet.training.quality.comparison_text import QUESTION_KINDS
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 CONTRIBUTORS_MAX = 100
 
@@ -32,7 +32,7 @@ Row = Mapping[str, Any]
 
 
 def summary_of(
-    community: Community, live: Sequence[Advert], me: str, now_ms: int
+    community: Community, live: Sequence[MemberRecord], me: str, now_ms: int
 ) -> dict[str, Any]:
     """Describes a community whose charter is known, given the live members' records."""
     assert community.charter is not None

@@ -29,14 +29,14 @@ def descriptor_json(about: records_pb2.Dataset) -> dict[str, Any]:
         "dataset_id": "",
         "samples": int(about.samples),
         "size_bytes": int(about.size_bytes),
-        "parts": len(about.parts),
+        "parts": len(about.shards),
         "x": x,
         "y": y,
         "source": source_text(about),
         "license": about.license or None,
         "owner": "",
         "keepers": [],
-        "digest": sha256(b"".join(about.parts)).hex(),
+        "digest": sha256(b"".join(about.shards)).hex(),
     }
     if holds_tokens(about):
         found |= _tokens_json(about.tokens)

@@ -139,7 +139,7 @@ async def assemble(
     if token_shards.holds_tokens(about):
         return await _assemble_tokens(about, shards, fetch)
     columns = [(column.dtype, tuple(map(int, column.shape))) for column in about.columns]
-    in_shard = int(about.part_samples)
+    in_shard = int(about.shard_samples)
     first, end = shards.start * in_shard, min(shards.stop * in_shard, int(about.samples))
     data = await asyncio.to_thread(DiskDataset, end - first, columns)
 
@@ -169,7 +169,7 @@ async def _assemble_tokens(
         for number, shard in zip(numbers, await all_of(map(get, numbers)), strict=True):
             await asyncio.to_thread(write, number, shard)
     found: TokenSamples = await asyncio.to_thread(writer.finish)
-    if len(shards) == len(about.parts):
+    if len(shards) == len(about.shards):
         found = token_shards.in_original_order(found, len(shards))
     return Samples(found.x, found.y)
 

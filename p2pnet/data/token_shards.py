@@ -64,8 +64,8 @@ def describe(samples: TokenSamples) -> records_pb2.Dataset:
         raise too_large(f"the data has {tokens:,} tokens")
     return records_pb2.Dataset(
         samples=len(samples),
-        part_samples=part_samples,
-        parts=digests,
+        shard_samples=part_samples,
+        shards=digests,
         size_bytes=size_bytes,
         columns=byte_columns("tokens"),
         tokens=records_pb2.Tokens(count=tokens, trained=trained, longest=longest, top=samples.top),
@@ -121,7 +121,7 @@ def encode_shards(samples: TokenSamples, shards: int) -> Iterator[bytes]:
 
 def decode_shard(about: records_pb2.Dataset, number: int, shard: bytes) -> Iterator[Sample]:
     """Yields a shard's samples. Raises ForgedError if it does not match the description."""
-    info, count = about.tokens, shard_size(about.samples, len(about.parts), number)
+    info, count = about.tokens, shard_size(about.samples, len(about.shards), number)
     dtype, at = token_dtype(info.top), len(_MAGIC) + _HEADER.size
     _require(count * 2 * _SIZES.itemsize <= len(shard) - at)
     _require(shard[:at] == _MAGIC + _HEADER.pack(FORMAT, dtype.itemsize, count))

@@ -20,13 +20,13 @@ class Faults(Breakpoints):
     def __init__(self, emit: Callable[..., None], false_updates: str = "") -> None:
         super().__init__(True, emit)
         self._false_updates = false_updates
-        self._lie = "", 0
+        self._fault = "", 0
 
     def make_runner(self, graph: CompiledGraph, vnodes: Sequence[str], device: str) -> Any:
         """Creates a stage runner that can be made faulty. Imports torch."""
         from p2pnet.demo.faulty_hosts import FaultyRunner
 
-        return FaultyRunner(graph, vnodes, device, lambda: self._lie)
+        return FaultyRunner(graph, vnodes, device, lambda: self._fault)
 
     def pseudo_gradient(self, update: bytes, *, has_standing: bool) -> bytes:
         """Reverses the update, if this host is to return false ones."""
@@ -35,8 +35,8 @@ class Faults(Breakpoints):
         is_false = self._false_updates == "always" or (self._false_updates and has_standing)
         return reversed_update(update) if is_false else update
 
-    def tell(self, lie: str, from_step: int) -> None:
-        """Corrupts results from a step on, or stops if `lie` is "". Raises UsageError."""
-        if lie not in ("", "larger"):
-            raise UsageError(f"there is no fault {lie[:64]!r}: use larger")
-        self._lie = lie, from_step
+    def corrupt(self, fault: str, from_step: int) -> None:
+        """Corrupts results from a step on, or stops if `fault` is "". Raises UsageError."""
+        if fault not in ("", "larger"):
+            raise UsageError(f"there is no fault {fault[:64]!r}: use larger")
+        self._fault = fault, from_step

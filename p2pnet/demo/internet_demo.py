@@ -68,8 +68,8 @@ class _InternetSwarm(DemoSwarm):
         found = {row["peer_id"]: row["capabilities"] for row in rows}
         for node in self.nodes:
             relays = " and ".join(map(self._name, found[node.peer_id]["relays"]))
-            way = f"through {relays}" if relays else "directly"
-            report.say(f"  others reach host {node.number} ({short(node.peer_id)}) {way}")
+            path = f"through {relays}" if relays else "directly"
+            report.say(f"  others reach host {node.number} ({short(node.peer_id)}) {path}")
 
     def result(self, report: Reporter, client: Client) -> dict[str, Any]:
         """See `DemoSwarm`. Trains a round over slow links, then reports the routes of calls."""

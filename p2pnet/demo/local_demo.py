@@ -254,11 +254,11 @@ class _Demo:
         _, node = self._some_linear(network)
         self._faulty.append(node.peer_id)
 
-        async def lie() -> None:
-            await _inject_fault(node, "lie", "larger")
+        async def corrupt() -> None:
+            await _inject_fault(node, "corrupt", "larger")
             self._report.say(f"{short(node.peer_id)} makes all its results 1 % larger from now on")
 
-        client.start(lie())
+        client.start(corrupt())
 
     def _some_linear(self, network: Network) -> tuple[str, LocalNode]:
         """Picks a VNode (preferably Linear) that is on neither the orchestrator nor the client."""

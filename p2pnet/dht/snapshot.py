@@ -29,9 +29,9 @@ from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.record import COUNTER_MAX, OpenRecord, Validator
 from p2pnet.v1 import common_pb2
-from p2pnet.v1 import kept_pb2 as pb
+from p2pnet.v1 import stored_pb2 as pb
 
-STORE_FILE = MessageFormat(pb.KeptStore, b"dht", version=1, bytes_max=TOTAL_BYTES_MAX + (16 << 20))
+STORE_FILE = MessageFormat(pb.StoredDht, b"dht", version=1, bytes_max=TOTAL_BYTES_MAX + (16 << 20))
 HINT_BYTES_MAX = 8 << 20
 _SOURCE_CHARS_MAX = 64
 
@@ -53,7 +53,7 @@ class StoreSnapshot:
 
 def serialise(held: StoreSnapshot, wall_ms: int) -> bytes:
     """Serialises a snapshot for a file, omitting data beyond the size limits."""
-    out = pb.KeptStore(saved_at_ms=wall_ms)
+    out = pb.StoredDht(saved_at_ms=wall_ms)
     room_bytes = TOTAL_BYTES_MAX
     for record, source in held.records[:RECORDS_MAX]:
         room_bytes -= record.size_bytes
@@ -65,7 +65,7 @@ def serialise(held: StoreSnapshot, wall_ms: int) -> bytes:
         out.marks.add(
             key=mark.key,
             author=mark.author,
-            epoch=mark.term,
+            term=mark.term,
             sequence=mark.sequence,
             age_ms=_ceil_ms(mark.age_s),
             source=mark.source,
@@ -106,7 +106,7 @@ def parse(
 
 
 def _parts(
-    kept: pb.KeptStore, wall_ms: Callable[[], int], validate: Validator, at_once: int
+    kept: pb.StoredDht, wall_ms: Callable[[], int], validate: Validator, at_once: int
 ) -> Iterator[StoreSnapshot]:
     down_s = max(0, wall_ms() - kept.saved_at_ms) / 1000
     marks = [mark for mark in (_mark(m, down_s) for m in kept.marks[:MARKS_MAX]) if mark]
@@ -147,15 +147,15 @@ def _parts(
         marks, hints, dropped = [], [], Counter()
 
 
-def _mark(kept: pb.KeptMark, down_s: float) -> Tombstone | None:
-    if not _is_valid(kept, kept.author) or max(kept.epoch, kept.sequence) > COUNTER_MAX:
+def _mark(kept: pb.StoredTombstone, down_s: float) -> Tombstone | None:
+    if not _is_valid(kept, kept.author) or max(kept.term, kept.sequence) > COUNTER_MAX:
         return None
     age_s = kept.age_ms / 1000 + down_s
     subject = kept.subject[:_SOURCE_CHARS_MAX] if kept.HasField("subject") else None
-    return Tombstone(kept.key, kept.author, kept.epoch, kept.sequence, age_s, kept.source, subject)
+    return Tombstone(kept.key, kept.author, kept.term, kept.sequence, age_s, kept.source, subject)
 
 
-def _hint(kept: pb.KeptHint, down_s: float) -> Hint | None:
+def _hint(kept: pb.StoredProvider, down_s: float) -> Hint | None:
     age_s = kept.age_ms / 1000 + down_s
     too_long = any(len(addr) > ADDR_CHARS_MAX for addr in kept.addrs)
     if not _is_valid(kept, kept.provider) or age_s >= PROVIDER_LIFE_S or too_long:
@@ -164,7 +164,7 @@ def _hint(kept: pb.KeptHint, down_s: float) -> Hint | None:
     return Hint(kept.key, provider, age_s, kept.source)
 
 
-def _is_valid(kept: pb.KeptMark | pb.KeptHint, peer_id: str) -> bool:
+def _is_valid(kept: pb.StoredTombstone | pb.StoredProvider, peer_id: str) -> bool:
     try:
         peer_id_bytes(peer_id)
         _source(kept.source)

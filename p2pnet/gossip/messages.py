@@ -25,7 +25,9 @@ STATEMENTS_MAX = 1024
 NO_MESSAGE = "it sent no valid gossip message"
 DETAIL_CHARS_MAX = 256
 _TAG_BYTES = 4  # a statement's tag and length
-_MEMBER_RECORDS_TAG = bytes([pb.GossipMessage.ADVERTS_FIELD_NUMBER << 3 | 2])  # 2: length-delimited
+_MEMBER_RECORDS_TAG = bytes(
+    [pb.GossipMessage.MEMBER_RECORDS_FIELD_NUMBER << 3 | 2]
+)  # 2: length-delimited
 _ACCUSATIONS_TAG = bytes([pb.GossipMessage.ACCUSATIONS_FIELD_NUMBER << 3 | 2])
 
 Kinds = pb.GossipMessage  # its members KIND_... name the kinds
@@ -67,14 +69,14 @@ def read_message(data: bytes) -> Message:
     if not data:  # also sent by a peer that is starting or stopping
         raise MalformedError(NO_MESSAGE)
     message = parse_message(pb.GossipMessage, data)
-    if len(message.adverts) + len(message.accusations) > STATEMENTS_MAX:
+    if len(message.member_records) + len(message.accusations) > STATEMENTS_MAX:
         raise MalformedError("a gossip message has too many statements")
     if len(message.result.told) > 1 << RING_DEPTH_MAX:
         raise MalformedError("a sync has more buckets than a ring")
     return Message(
         kind=message.kind,
         versions=read_versions(message.versions),
-        member_records=tuple(message.adverts),
+        member_records=tuple(message.member_records),
         accusations=tuple(message.accusations),
         detail="".join(c if c.isprintable() else "?" for c in message.detail[:DETAIL_CHARS_MAX]),
         summary=_read_summary(message.summary) if message.HasField("summary") else _NO_SUMMARY,

@@ -15,12 +15,12 @@ from p2pnet.errors import RemoteError
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import MEMBER_RECORD_BYTES_MAX, MemberRecord, open_member_record
 from p2pnet.net.multiaddr import ip_group
-from p2pnet.v1 import kept_pb2 as pb
+from p2pnet.v1 import stored_pb2 as pb
 
 KNOWN_MAX = 256
 GONE_MS = 30 * 24 * 3600 * 1000  # how long a member that left or failed is remembered
 PEERS_FILE_BYTES_MAX = KNOWN_MAX * (MEMBER_RECORD_BYTES_MAX + 256)
-PEERS_FILE = MessageFormat(pb.KeptPeers, b"peer", version=1, bytes_max=PEERS_FILE_BYTES_MAX)
+PEERS_FILE = MessageFormat(pb.StoredPeers, b"peer", version=1, bytes_max=PEERS_FILE_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +74,11 @@ def recalled(known: KnownMember, now: float, wall_ms: int) -> Member:
 
 def serialise(peers: Sequence[KnownMember]) -> bytes:
     """Serialises up to 256 members for a file."""
-    out = pb.KeptPeers()
+    out = pb.StoredPeers()
     for peer in peers[:KNOWN_MAX]:
-        out.peers.add(heard_at_ms=peer.heard_at_ms).advert.CopyFrom(peer.member_record.signed)
+        out.peers.add(heard_at_ms=peer.heard_at_ms).member_record.CopyFrom(
+            peer.member_record.signed
+        )
     return PEERS_FILE.seal(out)
 
 
@@ -90,7 +92,7 @@ def parse(data: bytes) -> tuple[list[KnownMember], int]:
     found: dict[str, KnownMember] = {}
     for peer in kept.peers[:KNOWN_MAX]:
         try:
-            record = open_member_record(peer.advert)
+            record = open_member_record(peer.member_record)
         except RemoteError:
             continue
         found.setdefault(record.peer_id, KnownMember(record, peer.heard_at_ms))

@@ -2,7 +2,7 @@
 
 Opened statements are verified and within their limits; no other module of this package looks inside
 a `Signed`. A statement is stored as its own bytes, because a `Signed` parsed from a message keeps
-the whole message in memory. On the wire, a member record is called `Advert`.
+the whole message in memory. On the wire, a member record is called `MemberRecord`.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ DEVICES_MAX = 16
 DEVICE_CHARS_MAX = 128
 ARCH_CHARS_MAX = 32
 OWN_FINGERPRINT_CHARS_MAX = 32
-NEIGHBOURS_MAX = 8
-NEIGHBOUR_CHARS_MAX = 32
+GATEWAY_KINDS_MAX = 8
+GATEWAY_CHARS_MAX = 32
 SERVING_MAX = 16
 CREDENTIALS_MAX = 4
 RELAYS_MAX = 4
 # The limits of all repeated fields.
 _COUNTS_MAX = {
-    "devices": DEVICES_MAX, "neighbours": NEIGHBOURS_MAX, "serving": SERVING_MAX,
+    "devices": DEVICES_MAX, "gateways": GATEWAY_KINDS_MAX, "serving": SERVING_MAX,
     "credentials": CREDENTIALS_MAX, "relays": RELAYS_MAX,
 }  # fmt: skip
 NETWORK_ID_CHARS = 32
@@ -48,12 +48,12 @@ class Capabilities:
         devices: all its devices. It computes on `device` ("" if unknown).
         threads: torch threads per operation; 0 if unknown.
         matmul_gflops: measured in fp32 with that device and thread count; 0.0 until known.
-        neighbours: the other networks that its gateway reaches.
+        gateways: the other networks that its gateway reaches.
         serving: the ids of the networks for which it answers whole inference requests.
         fingerprint: identifies its floating-point rounding behaviour; "" until it computes.
         credentials: see `p2pnet.records.credentials`.
         reach, relays: see `p2pnet.node.nat.reachability`.
-        meets: whether it is relayed but can hole-punch; see `p2pnet.net.nat.hole_punching`.
+        allows_hole_punching: although it is relayed; see `p2pnet.net.nat.hole_punching`.
         paused: whether its owner currently needs the machine.
         resumes: how often it has resumed hosting after a pause.
         relayed_bytes_per_s: its relays' bandwidth; 0 if unknown.
@@ -77,13 +77,13 @@ class Capabilities:
     hosting: bool = False
     device: str = ""
     threads: int = 0
-    neighbours: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
     serving: tuple[str, ...] = ()
     fingerprint: str = ""
     credentials: tuple[bytes, ...] = ()
     reach: str = ""
     relays: tuple[str, ...] = ()
-    meets: bool = False
+    allows_hole_punching: bool = False
     paused: bool = False
     resumes: int = 0
     relayed_bytes_per_s: int = 0
@@ -128,8 +128,8 @@ def read_capabilities(message: pb.Capabilities) -> Capabilities:
     check_text("name", message.name, NODE_NAME_CHARS_MAX)
     check_text("arch", message.arch, ARCH_CHARS_MAX)
     check_text("fingerprint", message.fingerprint, OWN_FINGERPRINT_CHARS_MAX)
-    for neighbour in message.neighbours:
-        check_text("neighbour", neighbour, NEIGHBOUR_CHARS_MAX)
+    for neighbour in message.gateways:
+        check_text("gateway", neighbour, GATEWAY_CHARS_MAX)
     for device in (message.device, *message.devices):
         check_text("device", device, DEVICE_CHARS_MAX)
     values = {name: getattr(message, name) for name in _CAPABILITY_FIELDS}
@@ -209,7 +209,7 @@ class MemberRecord:
     @property
     def versions(self) -> Versions:
         """The protocol versions that the peer speaks."""
-        return read_versions(gossip_pb2.Advert.FromString(self.signed.payload).versions)
+        return read_versions(gossip_pb2.MemberRecord.FromString(self.signed.payload).versions)
 
     @property
     def grpc_targets(self) -> tuple[str, ...]:
@@ -262,7 +262,7 @@ def build_member_record(
         MalformedError: every other peer would refuse it.
     """
     spoken = versions or Versions()
-    member_record = gossip_pb2.Advert(
+    member_record = gossip_pb2.MemberRecord(
         peer_id=keypair.peer_id,
         incarnation=incarnation,
         sequence=sequence,
@@ -297,7 +297,9 @@ def raw_of(signed: common_pb2.Signed) -> bytes:
 # The same statements arrive several times; the cache is limited to 1,024 of at most 8 KiB.
 @lru_cache(maxsize=1024)
 def _open_member_record(raw: bytes) -> MemberRecord:
-    author, record = _open(raw, keys.MEMBER_RECORD, gossip_pb2.Advert, MEMBER_RECORD_BYTES_MAX)
+    author, record = _open(
+        raw, keys.MEMBER_RECORD, gossip_pb2.MemberRecord, MEMBER_RECORD_BYTES_MAX
+    )
     if record.peer_id != author:
         raise ForgedError(
             f"{keys.short(author)} signed a member record in the name of another peer"
@@ -326,10 +328,10 @@ def _open_member_record(raw: bytes) -> MemberRecord:
 
 @lru_cache(maxsize=1024)
 def _contents(raw: bytes) -> Contents:
-    return _read(gossip_pb2.Advert.FromString(common_pb2.Signed.FromString(raw).payload))
+    return _read(gossip_pb2.MemberRecord.FromString(common_pb2.Signed.FromString(raw).payload))
 
 
-def _read(record: gossip_pb2.Advert) -> Contents:
+def _read(record: gossip_pb2.MemberRecord) -> Contents:
     return Contents(
         grpc_targets=tuple(record.grpc_targets),
         grpc_certificate=record.grpc_certificate,

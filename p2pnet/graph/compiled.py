@@ -334,7 +334,7 @@ class CompiledGraph(Settings):
         return taught
 
     @cached_property
-    def parts(self) -> Mapping[str, GraphPart]:
+    def parts(self) -> Mapping[str, Subgraph]:
         """The subgraphs that can be called on their own, by name; see `parts_of`."""
         return parts_of(self)
 
@@ -394,12 +394,12 @@ def _stops_gradient(node: Node) -> bool:
     return node.type in COMPONENTS and COMPONENTS[node.type].stops_gradient
 
 
-# Parts: subgraphs (single nodes or groups) that callers can run on their own (`PartRequest`), if
-# the owner allows it (`Settings.experts`). All nodes of a part are on one host.
+# Subgraphs are single nodes or groups that callers can run on their own (`SubgraphRequest`), if the
+# owner allows it (`Settings.experts`). All nodes of a subgraph are on one host.
 
 
 @dataclass(frozen=True, slots=True)
-class GraphPart:
+class Subgraph:
     """A callable subgraph: one node or one group, named by its id.
 
     `nodes` are in topological order, without losses. `inputs` come from outside the part, each
@@ -417,7 +417,7 @@ class GraphPart:
         return (*self.inputs, *self.outputs) if backward else self.inputs
 
 
-def parts_of(graph: CompiledGraph) -> dict[str, GraphPart]:
+def parts_of(graph: CompiledGraph) -> dict[str, Subgraph]:
     """All parts by name, in topological order of their first nodes.
 
     If a group and a node have the same name, only the group is a part. Nodes computed by an
@@ -439,7 +439,7 @@ def parts_of(graph: CompiledGraph) -> dict[str, GraphPart]:
     return {name: _part(graph, name, nodes) for name, nodes in members.items()}
 
 
-def _part(graph: CompiledGraph, name: str, nodes: list[str]) -> GraphPart:
+def _part(graph: CompiledGraph, name: str, nodes: list[str]) -> Subgraph:
     own = dict.fromkeys(nodes)
 
     def is_output(node: str) -> bool:
@@ -448,16 +448,16 @@ def _part(graph: CompiledGraph, name: str, nodes: list[str]) -> GraphPart:
 
     inputs = [ref for node in nodes for ref in graph.node(node).inputs if ref not in own]
     outputs = tuple(filter(is_output, nodes))
-    return GraphPart(name, tuple(nodes), tuple(dict.fromkeys(inputs)), outputs)
+    return Subgraph(name, tuple(nodes), tuple(dict.fromkeys(inputs)), outputs)
 
 
-def is_whole(graph: CompiledGraph, part: GraphPart) -> bool:
+def is_whole(graph: CompiledGraph, part: Subgraph) -> bool:
     """Whether the part is the whole network, except for the loss and heads."""
     everything = [node.id for node in graph.nodes if not graph.takes_target(node.id)]
     return list(part.nodes) == everything
 
 
-def learns(graph: CompiledGraph, part: GraphPart) -> bool:
+def learns(graph: CompiledGraph, part: Subgraph) -> bool:
     """Whether the part has weights that can be trained."""
     homes = (graph.node(graph.home(node)) for node in part.nodes)
     return any(home.param_shapes and not home.frozen for home in homes)

@@ -213,9 +213,9 @@ class ReplicaAssignment:
         )
         return replace(after, number=number, from_step=from_step, attempts=attempts)
 
-    def to_proto(self) -> pnode_pb2.LanesMoved:
+    def to_proto(self) -> pnode_pb2.ShardsMoved:
         """The changes since the claim, as a message."""
-        return pnode_pb2.LanesMoved(
+        return pnode_pb2.ShardsMoved(
             number=self.number,
             from_step=self.from_step,
             gone=self.gone,
@@ -225,7 +225,7 @@ class ReplicaAssignment:
             keeps=self.keeps,
         )
 
-    def after(self, moved: pnode_pb2.LanesMoved) -> ReplicaAssignment:
+    def after(self, moved: pnode_pb2.ShardsMoved) -> ReplicaAssignment:
         """The assignment with the given changes since the claim; raises MalformedError."""
         if not len(moved.attempts) == len(moved.rows) == self.shards:
             raise MalformedError(f"{len(moved.attempts)} shards were moved, of {self.shards}")

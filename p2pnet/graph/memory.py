@@ -109,7 +109,7 @@ def sharing_key(graph: CompiledGraph, vnode: str, state_digest: bytes) -> bytes:
     return sha256(repr(what).encode())
 
 
-def lendable_bytes(graph: CompiledGraph, vnodes: Collection[str]) -> int:
+def shareable_bytes(graph: CompiledGraph, vnodes: Collection[str]) -> int:
     """The part of a frozen model's reservation that adapters on the same host may use.
 
     The model needs it only while it loads, and computes only one layer at a time.

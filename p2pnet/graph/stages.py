@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from p2pnet.graph.catalogue.components import neighbour_of
-from p2pnet.graph.compiled import CompiledGraph, GraphPart
+from p2pnet.graph.compiled import CompiledGraph, Subgraph
 from p2pnet.graph.draft import TARGET
 
 
@@ -133,7 +133,7 @@ def sums_of(graph: CompiledGraph, stage: Stage) -> list[tuple[int, ...]]:
     return sums
 
 
-def part_stage(graph: CompiledGraph, part: GraphPart) -> Stage:
+def part_stage(graph: CompiledGraph, part: Subgraph) -> Stage:
     """The stage for training a subgraph on its own; the caller consumes each output once."""
     stage = _stage(graph, part.nodes)
     outputs = tuple(OutputEdge(node, graph.loss.id, 0, True) for node in part.outputs)

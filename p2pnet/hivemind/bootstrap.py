@@ -30,27 +30,27 @@ logger = logging.getLogger(__name__)
 
 
 async def look_up(
-    way: HivemindSource, kad_protocol: str, rng: random.Random
+    source: HivemindSource, kad_protocol: str, rng: random.Random
 ) -> list[OpenIntroduction]:
     """Returns one to eight introductions of nodes to join through.
 
     Raises:
         UnreachableError: the lookup failed, or no introduction is usable.
     """
-    raws = await _ask(way)
-    chosen = choose(raws, way.name, kad_protocol, clock.wall_ms(), rng)
+    raws = await _ask(source)
+    chosen = choose(raws, source.name, kad_protocol, clock.wall_ms(), rng)
     for reason, count in chosen.left_out.most_common():
-        logger.info("ignored introductions under %s: %d x %s", key_of(way.name), count, reason)
+        logger.info("ignored introductions under %s: %d x %s", key_of(source.name), count, reason)
     if not chosen.introductions:
         reasons = "; ".join(f"{n} x {reason}" for reason, n in chosen.left_out.most_common(3))
         raise UnreachableError(
-            f"no usable introduction under {key_of(way.name)} in the hivemind swarm: {reasons}"
+            f"no usable introduction under {key_of(source.name)} in the hivemind swarm: {reasons}"
         )
     return list(chosen.introductions)
 
 
-async def _ask(way: HivemindSource) -> list[bytes]:
-    command = [sys.executable, "-P", "-m", _LOOKUP, "--name", way.name, *way.addrs]
+async def _ask(source: HivemindSource) -> list[bytes]:
+    command = [sys.executable, "-P", "-m", _LOOKUP, "--name", source.name, *source.addrs]
     try:
         with trio.fail_after(SWARM_LOOKUP_S):
             done = await trio.run_process(

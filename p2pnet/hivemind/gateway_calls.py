@@ -44,7 +44,7 @@ Answer = asyncio.Future[Sequence[common_pb2.Tensor]]
 class _Gateway:
     kind: str
     pending: dict[int, tuple[int, Answer]] = field(default_factory=dict)  # with their bytes
-    unsent: dict[int, control_pb2.NeighbourCall] = field(default_factory=dict)
+    unsent: dict[int, control_pb2.GatewayCall] = field(default_factory=dict)
     has_unsent: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -65,7 +65,7 @@ class AttachedGateways(Gateways):
         """The sorted kinds of the attached gateways. May be called from any thread."""
         return self._kinds
 
-    async def attach(self, kind: str) -> AsyncGenerator[control_pb2.NeighbourCall, None]:
+    async def attach(self, kind: str) -> AsyncGenerator[control_pb2.GatewayCall, None]:
         """Attaches a gateway and yields its calls, until it stops reading them.
 
         The first message has the token that its answers must contain.
@@ -82,7 +82,7 @@ class AttachedGateways(Gateways):
         self._gateways_changed()
         logger.info("a gateway to %s is attached", kind)
         try:
-            yield control_pb2.NeighbourCall(attached=token)
+            yield control_pb2.GatewayCall(attached=token)
             while True:
                 while not gateway.unsent:
                     gateway.has_unsent.clear()
@@ -95,7 +95,7 @@ class AttachedGateways(Gateways):
             self._gateways_changed()
             logger.info("the gateway to %s was disconnected", kind)
 
-    def answer(self, answer: control_pb2.NeighbourAnswer) -> None:
+    def answer(self, answer: control_pb2.GatewayAnswer) -> None:
         """Delivers the answer to a call. It is ignored if the caller has given up."""
         gateway = self._gateways.get(answer.attached)
         if gateway is None or answer.id not in gateway.pending:
@@ -140,7 +140,7 @@ class AttachedGateways(Gateways):
         gateway, number = self._least_busy(kind, size_bytes), next(self._numbers)
         answer: Answer = asyncio.get_running_loop().create_future()
         gateway.pending[number] = size_bytes, answer
-        gateway.unsent[number] = control_pb2.NeighbourCall(
+        gateway.unsent[number] = control_pb2.GatewayCall(
             id=number,
             expert=expert,
             backward=backward,

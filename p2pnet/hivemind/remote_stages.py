@@ -41,12 +41,12 @@ class RemoteStages(RemoteLayers):
         graph: CompiledGraph,
         stages: Sequence[Stage],
         compute: ComputePool,
-        neighbours: Gateways,
+        gateways: Gateways,
     ) -> None:
         self._graph = graph
         self._stages = tuple(stages)
         self._compute = compute
-        self._neighbours = neighbours
+        self._neighbours = gateways
         self._inputs: dict[tuple[int, int, int], Array] = {}  # waiting for their backward pass
         order = (*graph.nodes, graph.loss)
         self._position = {node.id: position for position, node in enumerate(order)}

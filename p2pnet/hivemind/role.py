@@ -15,7 +15,7 @@ ATTACHMENT_S = 24 * 3600.0  # after that, the gateway reconnects
 
 
 class GatewayRole(AttachedGateways, Role):
-    """Serves `Control.Neighbour` and `Control.AnswerNeighbour`, and advertises the gateways."""
+    """Serves `Control.AttachGateway` and `Control.AnswerGateway`, and advertises gateways."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         def changed(kinds: tuple[str, ...]) -> None:
@@ -25,18 +25,18 @@ class GatewayRole(AttachedGateways, Role):
         super().__init__(changed)
 
     def services(self) -> Services:
-        attach = served(self._neighbour, timeout_s=ATTACHMENT_S)
-        return {"Control": attach | served(self._answer_neighbour)}
+        attach = served(self._attach_gateway, timeout_s=ATTACHMENT_S)
+        return {"Control": attach | served(self._answer_gateway)}
 
-    async def _neighbour(
-        self, request: pb.NeighbourRequest, caller: Caller
-    ) -> AsyncGenerator[pb.NeighbourCall, None]:
+    async def _attach_gateway(
+        self, request: pb.AttachGatewayRequest, caller: Caller
+    ) -> AsyncGenerator[pb.GatewayCall, None]:
         async with aclosing(self.attach(request.kind)) as calls:
             async for call in calls:
                 yield call
 
-    async def _answer_neighbour(
-        self, request: pb.NeighbourAnswer, caller: Caller
-    ) -> pb.NeighbourAnswerReply:
+    async def _answer_gateway(
+        self, request: pb.GatewayAnswer, caller: Caller
+    ) -> pb.GatewayAnswerReply:
         self.answer(request)
-        return pb.NeighbourAnswerReply()
+        return pb.GatewayAnswerReply()

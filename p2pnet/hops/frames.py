@@ -38,9 +38,9 @@ Request = (
     | vnode_pb2.CollectRequest
     | vnode_pb2.FollowRequest
     | vnode_pb2.DecidedRequest
-    | vnode_pb2.PartRequest
+    | vnode_pb2.SubgraphRequest
     | vnode_pb2.GradientRequest
-    | vnode_pb2.PartsRequest
+    | vnode_pb2.SubgraphsRequest
     | vnode_pb2.StatedRequest
 )
 

@@ -53,7 +53,7 @@ Answer = tuple[vnode_pb2.HopReply, memoryview | None]
 _WITH_TENSOR = (  # requests whose replies carry a tensor
     vnode_pb2.ForwardRequest,
     vnode_pb2.CollectRequest,
-    vnode_pb2.PartRequest,
+    vnode_pb2.SubgraphRequest,
     vnode_pb2.GradientRequest,
     vnode_pb2.StatedRequest,
 )
@@ -315,7 +315,7 @@ class HopsServer:
             unknown.
         screen: may raise RefusedError before a request's payload is read. Its last argument is
             whether the network is known.
-        limits_groups: whether an IP group gets only `GROUP_SHARE`. An open swarm is often one
+        limits_groups: whether an IP group gets only `GROUP_SHARE`. A swarm is often one
             subnet.
     """
 

@@ -40,7 +40,7 @@ class MemberView:
     # Vivaldi, from its member record, so the same on all nodes
     coordinate: Coordinate | None = None
     suspect: bool = False  # alive, but suspected of having failed
-    neighbours: tuple[str, ...] = ()  # external systems that it has gateways to, e.g. hivemind
+    gateways: tuple[str, ...] = ()  # external systems that it has gateways to, e.g. hivemind
     fingerprint: str = ""  # of its floating-point behaviour; "": unknown
     authorities: tuple[str, ...] = ()  # that have issued it a credential
     up_bytes_per_s: int = 0  # measured bandwidth to other sites; 0: not measured yet

@@ -12,8 +12,8 @@ from p2pnet.v1 import common_pb2
 
 REASON_CHARS_MAX = 200
 
-STALE_TERM = common_pb2.REFUSAL_CODE_STALE_EPOCH
-UNKNOWN_TERM = common_pb2.REFUSAL_CODE_UNKNOWN_EPOCH
+STALE_TERM = common_pb2.REFUSAL_CODE_STALE_TERM
+UNKNOWN_TERM = common_pb2.REFUSAL_CODE_UNKNOWN_TERM
 NOT_HOSTED = common_pb2.REFUSAL_CODE_NOT_HOSTED
 LEASE_EXPIRED = common_pb2.REFUSAL_CODE_LEASE_EXPIRED
 NO_MEMORY = common_pb2.REFUSAL_CODE_NO_MEMORY
@@ -66,7 +66,7 @@ def refusal(code: common_pb2.RefusalCode, detail: str) -> common_pb2.Refusal:
 def raise_refusal(no: common_pb2.Refusal | None) -> None:
     """Raises a refusal, if there is one, as a `RefusedError`, which the server sends back."""
     if no is not None:
-        raise RefusedError(no.detail, code=no.code, epoch=no.epoch, host=no.host)
+        raise RefusedError(no.detail, code=no.code, epoch=no.term, host=no.host)
 
 
 def refused(error: Exception) -> RefusedError:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import MutableSequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.records.credentials import authorities_of
 from p2pnet.v1 import control_pb2, gossip_pb2
-
-if TYPE_CHECKING:
-    pass
 
 
 def fields(source: object, names: str) -> dict[str, Any]:
@@ -21,12 +18,12 @@ def fields(source: object, names: str) -> dict[str, Any]:
 
 def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
     """Returns a member as `p2pnet members --json` prints it."""
-    record = gossip_pb2.Advert.FromString(row.advert.payload)
+    record = gossip_pb2.MemberRecord.FromString(row.member_record.payload)
     offered = record.capabilities
     authorities = authorities_of(offered.credentials, record.peer_id, wall_ms())
     capabilities = (
         "cpus memory_bytes memory_used_bytes arch devices device threads matmul_gflops hosting "
-        "neighbours serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s "
+        "serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s "
         "workers"
     )
     return {
@@ -34,7 +31,7 @@ def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
         "name": record.capabilities.name,
         "state": row.state,
         "addrs": list(record.addrs),
-        "capabilities": fields(offered, capabilities),
+        "capabilities": fields(offered, capabilities) | {"neighbours": list(offered.gateways)},
         "trust": "registered" if authorities else "untrusted",
         "authorities": list(authorities),
         "vnodes": offered.vnodes,

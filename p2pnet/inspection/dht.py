@@ -125,7 +125,7 @@ def _record_json(held: records_pb2.HeldRecord) -> dict[str, Any]:
         "cid": cid_of(record.key),
         "author": peer_id_of(held.record.public_key),
         "kind": kind,
-        "epoch": record.epoch,
+        "epoch": record.term,
         "sequence": record.sequence,
         "age_s": age_s,
         "expires_in_s": max(0.0, record.ttl_s - age_s),
@@ -145,7 +145,8 @@ def _allocation_json(body: bytes) -> dict[str, Any]:
 def _network_json(body: bytes) -> dict[str, Any]:
     network = records_pb2.NetworkRecord.FromString(body)
     return {
-        **fields(network, "network_id name orchestrator vnodes state_url keepers"),
+        **fields(network, "network_id name orchestrator vnodes state_url"),
+        "keepers": list(network.log_replicas),
         "owner": peer_id_of(network.manifest.public_key),
     }
 

@@ -124,7 +124,7 @@ async def _now(
     state = None if commit is None else commit.states.get(vnode)
     return {
         "host": rows[0].peer_id if rows else None,
-        "epoch": rows[0].epoch if rows else None,
+        "epoch": rows[0].term if rows else None,
         "expires_in_s": rows[0].expires_in_s if rows else None,
         "committed_step": None if commit is None else commit.step,
         "state_digest": None if state is None else state.digest.hex(),
@@ -142,7 +142,7 @@ def _kind(item: VerifiedEntry) -> str:
 
 def _row(item: VerifiedEntry) -> dict[str, Any]:
     entry, kind = item.entry, _kind(item)
-    term = {"claim": entry.claim.epoch, "commit": entry.commit.epoch}.get(kind)
+    term = {"claim": entry.claim.term, "commit": entry.commit.term}.get(kind)
     return {
         "slot": entry.slot,
         "kind": kind,
@@ -152,7 +152,7 @@ def _row(item: VerifiedEntry) -> dict[str, Any]:
         "signature_ok": bool(item.signer),
         "counts": not item.void,
         "void": item.void,
-        "keepers": list(entry.keepers),
+        "keepers": list(entry.log_replicas),
     }
 
 

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from p2pnet.client.networks import access_of
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.inspection.describe import fields
+from p2pnet.inspection.verification_status import verification_json
 from p2pnet.v1 import control_pb2, orchestrator_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.graph.compiled import CompiledGraph
 
 
 def where_json(row: control_pb2.WhereIsRow) -> dict[str, Any]:
     """Returns a VNode's host as `p2pnet whereis --json` prints it."""
-    return fields(row, "vnode peer_id addrs epoch role expires_in_s cid")
+    return fields(row, "vnode peer_id addrs role expires_in_s cid") | {"epoch": row.term}
 
 
 def status_json(
@@ -24,11 +25,6 @@ def status_json(
 
     Pass the reply's `graph` if it is already parsed. Raises MalformedError for an invalid graph.
     """
-    # Imported here, because an idle node uses `member_json` and must stay small.
-    from p2pnet.client.networks import access_of
-    from p2pnet.graph.compiler import from_json
-    from p2pnet.inspection.verification_status import verification_json
-
     graph = graph or from_json(reply.graph)
     hosted = {vnode.vnode: vnode for vnode in reply.vnodes if not vnode.standby}
     standbys: dict[str, list[str]] = {}
@@ -36,8 +32,8 @@ def status_json(
     for location in reply.locations:
         if location.standby:
             standbys.setdefault(location.vnode, []).append(location.host)
-        if location.lanes:
-            shards.setdefault(location.vnode, {})[location.host] = list(location.lanes)
+        if location.shards:
+            shards.setdefault(location.vnode, {})[location.host] = list(location.shards)
     vnodes = []
     for location in reply.locations:
         if location.standby:
@@ -49,7 +45,7 @@ def status_json(
                 "peer_id": location.host,
                 "standbys": standbys.get(location.vnode, []),
                 "lanes": shards.get(location.vnode, {}),
-                "epoch": location.epoch,
+                "epoch": location.term,
                 # the step that it will load
                 "step": health.step if health else reply.committed_step,
                 "instantiated": bool(health and health.instantiated),
@@ -57,7 +53,8 @@ def status_json(
             }
         )
     return {
-        **fields(reply, "network_id name state detail waits_for epoch step committed_step"),
+        **fields(reply, "network_id name state detail waits_for step committed_step"),
+        "epoch": reply.term,
         "orchestrator": reply.orchestrator,
         **fields(graph, "learning micro_batches lanes staleness clip_norm replicas experts"),
         "max_length": graph.max_length,
@@ -66,7 +63,8 @@ def status_json(
         "vnodes": vnodes,
         "relocations": [
             {
-                **fields(move, "vnode epoch reason seconds"),
+                **fields(move, "vnode reason seconds"),
+                "epoch": move.term,
                 "from": move.from_host,
                 "to": move.to_host,
             }

@@ -76,8 +76,8 @@ def _verdicts(log: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], int]
 
 def _differences(verdict: log_pb2.Verdict) -> tuple[list[str], list[str]]:
     """A verdict's witnesses, and the tensors on which they contradict the host."""
-    if verdict.units:
-        return [keys.peer_id_of(u.public_key) for u in verdict.units[1:]], ["its part of a round"]
+    if verdict.reports:
+        return [keys.peer_id_of(u.public_key) for u in verdict.reports[1:]], ["its part of a round"]
     if not verdict.statements:
         return [], []
     made, *others = (StepStatement.FromString(each.payload).made for each in verdict.statements)

@@ -17,11 +17,11 @@ from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed
 from p2pnet.graph.draft import WEIGHTS, Settings
-from p2pnet.graph.memory import LONGEST, headroom_bytes, host_bytes, lendable_bytes
+from p2pnet.graph.memory import LONGEST, headroom_bytes, host_bytes, shareable_bytes
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.records.policy import Policy
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ async def suggesting_format(session: Session) -> AsyncIterator[None]:
         raise FitsWithError({"weights": choice.weights}, str(error)) from None
 
 
-async def hosts_of(session: Session, plan: Mapping[str, Any]) -> list[Advert]:
+async def hosts_of(session: Session, plan: Mapping[str, Any]) -> list[MemberRecord]:
     """The members that a network's plan could use."""
     rejected = {row["peer_id"] for row in plan["rejected"] if row["vnode"] is None}
     return [
@@ -87,7 +87,7 @@ async def hosts_of(session: Session, plan: Mapping[str, Any]) -> list[Advert]:
     ]
 
 
-def free_bytes(host: Advert) -> int:
+def free_bytes(host: MemberRecord) -> int:
     """The contributed memory that a member does not use."""
     return max(0, host.capabilities.memory_bytes - host.capabilities.memory_used_bytes)
 
@@ -96,7 +96,7 @@ def bytes_to_train(model: CompiledGraph, trained: CompiledGraph) -> int:
     """What one host needs for a model and to train it, or its adapter, at full speed."""
     total = host_bytes(trained, tokens=PACK_TOKENS) + headroom_bytes(model)
     if trained is not model:
-        total += host_bytes(model) - lendable_bytes(model, model.vnodes())
+        total += host_bytes(model) - shareable_bytes(model, model.vnodes())
         if mode_of(trained).keeps_quantized:  # then both use one copy of the weights
             total -= sum(map(model.weight_bytes, model.vnodes()))
     return total

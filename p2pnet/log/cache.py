@@ -33,8 +33,8 @@ def open_log(
         UsageError: this node cannot use the store; the message says why.
     """
     parsed = open_manifest_of(network_id, manifest)
-    if parsed.keepers:
-        return LogOnPeers(swarm, network_id, parsed.keepers, log_replicas[:HINTS_MAX])
+    if parsed.log_replicas:
+        return LogOnPeers(swarm, network_id, parsed.log_replicas, log_replicas[:HINTS_MAX])
     if not parsed.state_url:
         raise MalformedError("a manifest names neither replicas nor a store for the log")
     return LogInStore(open_store(parsed.state_url), network_id)

@@ -138,7 +138,7 @@ def still_needed(
     needed: list[common_pb2.Signed] = []
     chain: list[Sequence[str]] = []  # the replica sets named by the last entries in `needed`
     for signed, entry in entries:
-        named = tuple(entry.keepers)
+        named = tuple(entry.log_replicas)
         if (
             not needed
             or entry.slot in slots
@@ -166,6 +166,6 @@ def handovers(
     log_replicas = tuple(first)
     for signed in checkpoint.entries:
         entry = log_pb2.LogEntry.FromString(signed.payload)
-        if tuple(entry.keepers) != log_replicas:
+        if tuple(entry.log_replicas) != log_replicas:
             yield entry.slot, signed, log_replicas
-            log_replicas = tuple(entry.keepers)
+            log_replicas = tuple(entry.log_replicas)

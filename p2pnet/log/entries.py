@@ -60,7 +60,7 @@ def _check_entry(payload: bytes) -> None:
     check_network_id(entry.network_id)
     if not 1 <= entry.slot <= NUMBER_MAX:
         raise MalformedError("a log entry has no slot")
-    check_log_replicas(entry.keepers)
+    check_log_replicas(entry.log_replicas)
     what = entry.WhichOneof("what")
     if what == "claim":
         _check_claim(entry.claim)
@@ -149,7 +149,7 @@ def _check_owner(
 
 
 def _check_claim(claim: log_pb2.Claim) -> None:
-    if not 1 <= claim.epoch <= NUMBER_MAX or len(claim.reason) > REASON_CHARS_MAX:
+    if not 1 <= claim.term <= NUMBER_MAX or len(claim.reason) > REASON_CHARS_MAX:
         raise MalformedError("a claim has an invalid term or too long a reason")
     keys.public_key_of(claim.orchestrator)
     hosts = list(claim.hosts)
@@ -186,7 +186,7 @@ def _check_claim(claim: log_pb2.Claim) -> None:
 
 
 def _check_commit(commit: log_pb2.Commit) -> None:
-    if not 1 <= commit.epoch <= NUMBER_MAX or commit.step > NUMBER_MAX:
+    if not 1 <= commit.term <= NUMBER_MAX or commit.step > NUMBER_MAX:
         raise MalformedError("a commit has an invalid term or step")
     if not 1 <= len(commit.states) <= STATES_MAX:
         raise MalformedError(f"a commit names 1 to {STATES_MAX} states")

@@ -156,7 +156,7 @@ class History:
     @property
     def first_replicas(self) -> tuple[str, ...]:
         """The acceptors of slot 1, which the manifest names; empty until the first claim."""
-        return () if self.parsed_manifest is None else tuple(self.parsed_manifest.keepers)
+        return () if self.parsed_manifest is None else tuple(self.parsed_manifest.log_replicas)
 
     @property
     def commit(self) -> log_pb2.Commit | None:
@@ -255,7 +255,7 @@ class History:
         """Applies a valid entry to the state."""
         what = entry.WhichOneof("what")
         if what == "claim":
-            self.term = entry.claim.epoch
+            self.term = entry.claim.term
             self.orchestrator = entry.claim.orchestrator
             self.manifest = entry.claim.manifest
             self.claims.append((entry.slot, entry.claim))
@@ -306,7 +306,7 @@ class History:
             assert manifest is not None
             self.closing = open_cancellation(entry.closing.cancellation, self.network_id, manifest)
         self.deciders = self.log_replicas or self.first_replicas
-        self.log_replicas = tuple(entry.keepers)
+        self.log_replicas = tuple(entry.log_replicas)
 
     def _begin(self, job: Job) -> None:
         """Replaces the last job with a new one, which may resume it."""
@@ -426,7 +426,7 @@ class History:
             raise ForgedError("a checkpoint is not signed by the network's orchestrator")
         if not grants(past.parsed_manifest, signer):
             raise ForgedError(f"the owner does not let {signer} write this log")
-        if past.log_replicas != tuple(entry.keepers):
+        if past.log_replicas != tuple(entry.log_replicas):
             raise ForgedError("a checkpoint names different replicas")
         past._last, past.previous = entry.slot - 1, entry.previous
         return past
@@ -559,7 +559,9 @@ def log_replicas_of_next(history: History, signed: common_pb2.Signed) -> tuple[s
     """
     if history.next_slot > 1:
         return history.log_replicas
-    return tuple(open_manifest_of(history.network_id, parse_entry(signed).claim.manifest).keepers)
+    return tuple(
+        open_manifest_of(history.network_id, parse_entry(signed).claim.manifest).log_replicas
+    )
 
 
 def _check_chain(signed: common_pb2.Signed, entry: log_pb2.LogEntry, history: History) -> str:
@@ -578,7 +580,7 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     """Why a correctly chained entry is void; "" if it is valid."""
     if history.closing is not None:
         return "the network's owner has closed it: no further entries are valid"
-    if history.log_replicas and not entry.keepers:
+    if history.log_replicas and not entry.log_replicas:
         return "a log entry names no replicas for the next slot"
     manifest = history.parsed_manifest
     if manifest is not None and (why := why_untrusted(entry, manifest)):
@@ -593,7 +595,7 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if what == "verdict":
         return _void_verdict(entry.verdict)
     if what == "checkpoint":
-        same_replicas = tuple(entry.keepers) == history.log_replicas
+        same_replicas = tuple(entry.log_replicas) == history.log_replicas
         # Its author's clock decides which verdicts have expired, so replicas agree whatever theirs.
         then_ms = last_unexpired_ms(_verdicts_in(entry.checkpoint))
         matches = same_replicas and any(
@@ -628,8 +630,8 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     claim = entry.claim
     if claim.orchestrator != signer:
         return f"a claim for {claim.orchestrator} is signed by {signer}"
-    if claim.epoch != history.term + 1:
-        return f"a claim has term {claim.epoch}, but the next is {history.term + 1}"
+    if claim.term != history.term + 1:
+        return f"a claim has term {claim.term}, but the next is {history.term + 1}"
     try:
         manifest = open_manifest_of(history.network_id, claim.manifest)
     except (MalformedError, ForgedError) as error:
@@ -646,7 +648,7 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if not known and history.is_complete:  # otherwise its replicas checked it
         there = f"the commit before the last is of step {before}" if before else "none is before it"
         return f"a claim goes back from the last commit to step {claim.from_step}, but {there}"
-    if bool(manifest.keepers) != bool(entry.keepers):
+    if bool(manifest.log_replicas) != bool(entry.log_replicas):
         return "a log must be on peers or in a store, as its manifest specifies"
     if history.term:
         return (
@@ -669,8 +671,8 @@ def _void_genesis(claim: log_pb2.Claim, manifest: records_pb2.Manifest, network_
 
 
 def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:
-    if not history.term or commit.epoch != history.term:
-        return f"a commit has term {commit.epoch}, but the last is {history.term}"
+    if not history.term or commit.term != history.term:
+        return f"a commit has term {commit.term}, but the last is {history.term}"
     if signer != history.orchestrator:
         return f"a commit is signed by {signer}, but {history.orchestrator} holds the claim"
     if history.commit is not None and commit.step <= history.commit.step:

@@ -341,7 +341,7 @@ class OpenJob:
     name: str
     vnodes: tuple[str, ...]
     manifest: common_pb2.Signed
-    epoch: int
+    term: int
     job: Job
     waits: Callable[[str], object]
 

@@ -48,7 +48,7 @@ def new_claim(
     hosts = sorted(dict.fromkeys((*placement.values(), *following)))
     index = {host: number for number, host in enumerate(hosts)}
     claim = log_pb2.Claim(
-        epoch=history.term + 1,
+        term=history.term + 1,
         orchestrator=key.peer_id,
         manifest=manifest,
         reason=clip(reason),
@@ -61,7 +61,7 @@ def new_claim(
         },
         from_step=from_step,
     )
-    named = sorted(log_replicas) or history.log_replicas or open_manifest(manifest).keepers
+    named = sorted(log_replicas) or history.log_replicas or open_manifest(manifest).log_replicas
     return _sign(history, key, log_pb2.LogEntry(claim=claim), named)
 
 
@@ -92,7 +92,7 @@ def new_commit(
     """
     loss, correct, samples = result or (0.0, 0, 0)
     commit = log_pb2.Commit(
-        epoch=history.term,
+        term=history.term,
         step=step,
         states=dict(sorted(states.items())),
         loss=loss,
@@ -189,7 +189,7 @@ def new_cancellation(
 def _sign(
     history: History, key: KeyPair, entry: log_pb2.LogEntry, replicas: Sequence[str] | None = None
 ) -> common_pb2.Signed:
-    entry.keepers.extend(history.log_replicas if replicas is None else replicas)
+    entry.log_replicas.extend(history.log_replicas if replicas is None else replicas)
     entry.network_id = history.network_id
     entry.slot = history.next_slot
     entry.previous = history.previous

@@ -17,7 +17,7 @@ from p2pnet.v1.control_pb2 import LogReply, LogRequest
 
 
 class LogRole(Role):
-    """Serves the gRPC service `Keeper` (the log replica), and `Control.ReadLog`."""
+    """Serves the gRPC service `LogReplica`, and `Control.ReadLog`."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._swarm = node, roles.find(Peers)
@@ -40,7 +40,7 @@ class LogRole(Role):
                 f"the DHT has no record of the log of network {network_id}: these records "
                 "expire some time after its last orchestrator is gone"
             )
-        log = open_log(self._swarm, network_id, record.manifest, log_replicas=record.keepers)
+        log = open_log(self._swarm, network_id, record.manifest, log_replicas=record.log_replicas)
         reply = LogReply(entries=await log.read())
         if reply.ByteSize() > LOG_BYTES_MAX:
             raise ResourceError(f"the log is too large to show: {format_size(reply.ByteSize())}")

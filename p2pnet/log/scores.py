@@ -62,7 +62,7 @@ def comparable_scores(history: History) -> list[log_pb2.JobScore]:
 def _validation_of(job: log_pb2.JobBegin) -> tuple[object, log_pb2.Objective]:
     """Each upload of the same data has another id, but a community's job also names its shards."""
     about = descriptors_of(job).get(job.validation)
-    return job.validation if about is None else list(about.parts), job.objective
+    return job.validation if about is None else list(about.shards), job.objective
 
 
 def score_of(history: History, step: int) -> log_pb2.JobScore | None:

@@ -74,7 +74,7 @@ def logged_status(history: History, state: str, detail: str) -> orchestrator_pb2
         name=history.parsed_manifest.name,
         state=state,
         detail=detail,
-        epoch=history.term,
+        term=history.term,
         step=step,
         committed_step=step,
         orchestrator=history.orchestrator,

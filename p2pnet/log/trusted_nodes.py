@@ -25,7 +25,7 @@ def why_untrusted(entry: log_pb2.LogEntry, manifest: records_pb2.Manifest) -> st
     trusted = set(trusted_nodes(manifest))
     if not trusted:
         return ""
-    if not set(entry.keepers) <= trusted:
+    if not set(entry.log_replicas) <= trusted:
         return "only trusted nodes may replicate the log of a community's network"
     refs = [*entry.claim.genesis.states.values(), *entry.commit.states.values()]
     for commit in entry.claim.genesis.inherited.job.commits:

@@ -24,7 +24,7 @@ def lift_of(verdict: Verdict) -> Verdict:
 
 
 def is_lift(verdict: Verdict) -> bool:
-    return bool(verdict.version) and not (verdict.ip_group or verdict.units)
+    return bool(verdict.version) and not (verdict.ip_group or verdict.reports)
 
 
 def unlifted(verdicts: Sequence[Verdict]) -> list[Verdict]:

@@ -29,7 +29,7 @@ from p2pnet.net import traffic
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.platforms.system import trim_heap
-from p2pnet.v1 import line_pb2
+from p2pnet.v1 import bandwidth_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class BandwidthProbe:
 
     def services(self) -> Mapping[str, Mapping[str, Method]]:
         """The methods for the gRPC server."""
-        return {"Line": served(self._echo)}
+        return {"Bandwidth": served(self._echo)}
 
     async def run(self) -> None:
         """Probes periodically and advertises the results, until cancelled. Runs on trio."""
@@ -170,13 +170,15 @@ class BandwidthProbe:
         except (P2PNetError, TimeoutError):  # too busy for a useful measurement
             return False
 
-    async def _echo(self, request: line_pb2.EchoRequest, caller: Caller) -> line_pb2.EchoReply:
+    async def _echo(
+        self, request: bandwidth_pb2.EchoRequest, caller: Caller
+    ) -> bandwidth_pb2.EchoReply:
         if len(request.data) > SIZES[-1]:
             raise MalformedError(f"an echo may have at most {SIZES[-1]} bytes")
         if self._node.record.capabilities.paused:
             raise RefusedError("this peer is paused")
         self._trim_soon()
-        return line_pb2.EchoReply(data=request.data if request.back else b"")
+        return bandwidth_pb2.EchoReply(data=request.data if request.back else b"")
 
     async def _measure(self, peer_id: str) -> Measurement:
         """Raises RemoteError if the peer is unreachable."""
@@ -194,7 +196,7 @@ class BandwidthProbe:
             await self._node.bandwidth.send(size)
         # The block is too long for a link to compress; new random bytes take as long as sending.
         data = random.randbytes(min(size, SIZES[0])) * max(1, size // SIZES[0])
-        request = line_pb2.EchoRequest(data=data, back=back)
+        request = bandwidth_pb2.EchoRequest(data=data, back=back)
         began = time.perf_counter()
         await self._node.peers.call(peer_id, request, timeout_s=PROBE_CALL_S)
         self._trim_soon()

@@ -23,8 +23,10 @@ from p2pnet.net.bridge import Bridge
 from p2pnet.net.libp2p import Libp2pNetwork
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
+from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 from p2pnet.net.rpc.dialer import TcpDialer
 from p2pnet.node.community.gate import CommunityGate
+from p2pnet.node.community.seats_shell import ReplicatedSeats
 from p2pnet.node.discovery import Discovery
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
@@ -34,7 +36,7 @@ from p2pnet.node.peers import NodePeers
 from p2pnet.node.policy_source import MakeSource
 from p2pnet.node.private_swarm import PrivateSwarm
 from p2pnet.node.torch_check import why_cannot_compute
-from p2pnet.records.policy import OpenSwarm, Policy
+from p2pnet.records.policy import Policy, SwarmPolicy
 from p2pnet.records.swarm_key import LinkHolders
 
 if TYPE_CHECKING:
@@ -131,15 +133,13 @@ class NodeContext:
     def policy(self) -> Policy:
         """Who may do what in this node's swarm, as of now. Thread-safe."""
         policy = self.policy_source.policy()
-        if self.config.public and isinstance(policy, OpenSwarm):
-            return OpenSwarm(policy.why_unlisted, is_private=False)
+        if self.config.public and isinstance(policy, SwarmPolicy):
+            return SwarmPolicy(policy.why_unlisted, is_private=False)
         return policy
 
     @cached_property
     def seats(self) -> ReplicatedSeats:
-        """The community's invitations. A node in an open swarm does not load their code."""
-        from p2pnet.node.community.seats_shell import ReplicatedSeats
-
+        """The community's invitations."""
         path = self.directory / "invitations"
         return ReplicatedSeats(self.keypair.peer_id, self.peers, self.policy, path)
 
@@ -178,7 +178,6 @@ def _bandwidth(config: NodeConfig, me: str) -> Bandwidth | None:
     """The bandwidth limits minus the relay's share, for gRPC; None if there are no limits."""
     if min(config.up_bytes_per_s, config.down_bytes_per_s) == math.inf:
         return None
-    from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 
     relayed = config.relayed_bytes_per_s
     return Bandwidth(config.up_bytes_per_s - relayed, config.down_bytes_per_s - relayed, me)

@@ -23,8 +23,10 @@ from p2pnet.node.contribution import (
     ResumeRequested,
     TrafficLimit,
 )
+from p2pnet.node.keep_awake import KeepAwake
 from p2pnet.node.roles import Drainer, Roles
 from p2pnet.node.saved_pause import SavedPause
+from p2pnet.node.system_load import MachineMonitor, substitutes
 from p2pnet.v1.control_pb2 import FiguresReply
 
 POLL_EVERY_S = 5.0
@@ -58,13 +60,9 @@ class ContributionShell:
         if not config.client:
             await self._restore_pause()
         if config.keeps_awake:
-            from p2pnet.node.keep_awake import KeepAwake
-
             awake = KeepAwake(self._node, self._roles, lambda: self._core.why == BY_OWNER)
             self._tasks.spawn(awake.run())
         if not (config.client or (config.dedicated and config.hours is None)):
-            from p2pnet.node.system_load import MachineMonitor
-
             self._tasks.spawn(self._poll(MachineMonitor(self._substitutes, self._node.device.name)))
 
     async def close(self) -> None:
@@ -128,8 +126,6 @@ class ContributionShell:
                 self._tasks.spawn(self._resume_hosting())  # it has run out during the start
 
     def _substitutes(self) -> Sequence[Member]:
-        from p2pnet.node.system_load import substitutes
-
         node = self._node
         return substitutes(node.keypair.peer_id, node.peers.members, node.policy().trusted)
 

@@ -17,12 +17,14 @@ from typing import Any
 import trio
 
 from p2pnet.base import clock
+from p2pnet.bootstrap.introduction import make_introduction
 from p2pnet.bootstrap.link import SwarmLink, parse_any_link
 from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, RemoteError, UsageError
 from p2pnet.gossip.gossip_events import State
 from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.rpc.methods import Caller, Method, served
+from p2pnet.node.community.left_out import left_out
 from p2pnet.node.context import NodeContext
 from p2pnet.node.contribution_shell import ContributionShell
 from p2pnet.node.daily_totals import DailyTotals
@@ -113,14 +115,12 @@ class Control:
         self.node.peers.update(members)
         me, round_trip_s = self.node.keypair.peer_id, self.node.gossip.round_trip_s
         reasons = {}
-        if self.node.policy().community_id:  # a node in an open swarm does not load this
-            from p2pnet.node.community.left_out import left_out
-
+        if self.node.policy().community_id:
             reasons = left_out(self.node)
         rows = [
             pb.MemberRow(
                 state=str(member.state),
-                advert=member.member_record.signed,
+                member_record=member.member_record.signed,
                 round_trip_s=round_trip_s(me, member.peer_id) or 0.0,
                 left_out=reasons.get(member.peer_id),
             )
@@ -135,16 +135,16 @@ class Control:
         swarm = self.node.private_swarm
         secret = "" if swarm is None else swarm.holders.key.secret
         forwarder = None if self.connectivity is None else self.connectivity.forwarder
-        advert = gossip_pb2.Advert.FromString(member_record.signed.payload)
+        record = gossip_pb2.MemberRecord.FromString(member_record.signed.payload)
         if request.peer_id == self.node.keypair.peer_id:
-            advert.grpc_targets[:] = self.node.record.own_targets()  # not through a relay
+            record.grpc_targets[:] = self.node.record.own_targets()  # not through a relay
         elif forwarder is not None and (target := await forwarder.target_for(request.peer_id)):
-            advert.grpc_targets.insert(0, target)
+            record.grpc_targets.insert(0, target)
         else:
-            return pb.PeerReply(advert=member_record.signed, swarm_secret=secret)
+            return pb.PeerReply(member_record=member_record.signed, swarm_secret=secret)
         # unsigned: it is only for this node's user
-        unsigned = common_pb2.Signed(payload=advert.SerializeToString())
-        return pb.PeerReply(advert=unsigned, swarm_secret=secret)
+        unsigned = common_pb2.Signed(payload=record.SerializeToString())
+        return pb.PeerReply(member_record=unsigned, swarm_secret=secret)
 
     async def _swarm_link(self, request: pb.SwarmLinkRequest, caller: Caller) -> pb.SwarmLinkReply:
         if (swarm := self.node.private_swarm) is None:
@@ -193,7 +193,7 @@ class Control:
                 row = functools.partial(
                     pb.WhereIsRow,
                     vnode=vnode,
-                    epoch=allocation.epoch,
+                    term=allocation.term,
                     expires_in_s=max(0.0, record.expires_in_s),
                     cid=cid_of(keys[vnode]),
                 )
@@ -297,8 +297,6 @@ class Control:
                 yield pb.EventReply(json=kept.line)
 
     async def _introduce(self, request: pb.IntroduceRequest, caller: Caller) -> pb.IntroduceReply:
-        from p2pnet.bootstrap.introduction import make_introduction
-
         introduction = make_introduction(
             self.node.keypair,
             name=request.name,

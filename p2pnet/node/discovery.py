@@ -14,6 +14,7 @@ import trio
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.joining import NEAR_MAX, Joining, Rendezvous
+from p2pnet.bootstrap.probe import probe
 from p2pnet.bootstrap.sources import BOOTSTRAP_LOOKUP, read_all
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.errors import RemoteError, UnreachableError
@@ -21,6 +22,7 @@ from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import KnownMember
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.libp2p import Libp2pNetwork
+from p2pnet.net.mdns import MdnsDiscovery
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
 from p2pnet.node.list_store_shell import NodeDht
@@ -109,7 +111,7 @@ class Discovery:
         neighbour = await self._find_neighbour(nursery, alone=alone) if config.lan else ""
         return alone and not neighbour, neighbour
 
-    async def announce_neighbours(self, joined: Callable[[str], None]) -> None:
+    async def announce_gateways(self, joined: Callable[[str], None]) -> None:
         """Calls `joined` with each further peer joined on the local network, until cancelled."""
         async for peer_id in self._neighbours:
             joined(peer_id)
@@ -181,8 +183,6 @@ class Discovery:
             if self.joining.progress.reached or parse(addr).peer_id == self._network.peer_id:
                 continue
             try:
-                from p2pnet.bootstrap.probe import probe
-
                 if hole := await probe(addr, keypair, config.credentials, key):
                     logger.warning("%s: %s", hole.problem, hole.advice)
                     return
@@ -190,8 +190,6 @@ class Discovery:
                 logger.debug("could not probe %s: %s", addr, error)
 
     async def _find_neighbour(self, nursery: trio.Nursery, *, alone: bool) -> str:
-        from p2pnet.net.mdns import MdnsDiscovery
-
         def found(peer: PeerInfo, swarm_id: str) -> None:
             if self._joins_neighbour(peer.peer_id, swarm_id):
                 self.joining.neighbour_found(peer)

@@ -23,6 +23,7 @@ import psutil
 import trio
 
 from p2pnet.base.datadir import write_whole
+from p2pnet.base.installation import torch_command
 from p2pnet.base.units import AUTO_DEVICE, CPU, CUDA, GPU_ENVIRONMENT, MPS, Device, format_size
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
@@ -296,8 +297,6 @@ async def _probe_gpu(name: str, timeout_s: float) -> Device:
         if "error" in result:
             why = str(result["error"])
             if backend := result.get("backend"):
-                from p2pnet.base.installation import torch_command
-
                 why += f"; to use it, run `{torch_command(backend)}`"
             raise ResourceError(why)
         return Device(

@@ -47,7 +47,7 @@ from p2pnet.records import proposals
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import TRUSTED_MAX, community_of
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.records.proposals import ranks_by_key
 from p2pnet.records.record import AUTHORS_MAX, SERVICE, OpenRecord, OwnRecords
 from p2pnet.records.service import (
@@ -57,6 +57,7 @@ from p2pnet.records.service import (
     open_draft,
     parse_signed,
 )
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 # Nodes that know a list republish it in the DHT, but only as many nodes as needed. The others check
@@ -109,7 +110,7 @@ class NodeDht(Dht):
             network, _open_record, rng=rng, keypair=keypair, server=server, protocol=protocol,
             now=now, wall_ms=wall_ms,
         )  # fmt: skip
-        self.policy: Callable[[], Policy] = lambda: OPEN_SWARM
+        self.policy: Callable[[], Policy] = lambda: SWARM_POLICY
         self.addrs_of: Callable[[str], tuple[str, ...] | None] = lambda peer_id: None
         self.offers: Callable[[], Mapping[str, Capabilities]] = dict
         self._visited: Sequence[str] = ()
@@ -438,6 +439,4 @@ def _open_record(
     signed: common_pb2.Signed, key: bytes, wall_ms: int, *, is_ours: bool = False
 ) -> OpenRecord:
     """Calls `validators.open_record`, which a node loads only with its first record."""
-    from p2pnet.records.validators import open_record
-
     return open_record(signed, key, wall_ms, is_ours=is_ours)

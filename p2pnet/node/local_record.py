@@ -57,9 +57,9 @@ class LocalRecord:
         self.capabilities = replace(
             self.capabilities,
             reach=reach.how,
-            relays=tuple(way.relay for way in reach.ways),
-            meets=reach.meets,
-            relayed_bytes_per_s=min((way.bytes_per_s for way in reach.ways), default=0),
+            relays=tuple(route.relay for route in reach.routes),
+            allows_hole_punching=reach.allows_hole_punching,
+            relayed_bytes_per_s=min((route.bytes_per_s for route in reach.routes), default=0),
         )
         self.addrs_changed()
 
@@ -67,7 +67,7 @@ class LocalRecord:
         """Publishes the attached gateways, so that VNodes that need one are placed here or moved
         away.
         """
-        self.change(replace(self.capabilities, neighbours=kinds))
+        self.change(replace(self.capabilities, gateways=kinds))
 
     def hosting_changed(self, hosting: bool, paused: bool | None = None) -> None:
         """Publishes whether this node hosts. Incrementing `resumes` tells orchestrators that it is

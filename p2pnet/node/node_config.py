@@ -13,7 +13,8 @@ from p2pnet.bootstrap.link import Link, SwarmLink
 from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.net.allowlist import Allowlist
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.platforms.sleep import can_prevent_sleep
+from p2pnet.records.policy import SWARM_POLICY, Policy
 
 NO_STATE_URL = "a community keeps its states on its trusted nodes, so --state would have no effect"
 
@@ -108,7 +109,6 @@ class NodeConfig:
         """Whether the node ever keeps this machine awake; see `p2pnet.node.keep_awake`."""
         if self.client or self.allow_sleep:
             return False
-        from p2pnet.platforms.sleep import can_prevent_sleep
 
         return can_prevent_sleep()
 
@@ -154,7 +154,7 @@ class NodeInfo:
     """The service that the node is restricted to, if any, as JSON."""
     urls: Mapping[str, str] = field(default_factory=dict)
     """The base URLs of "api" and "dashboard", if the node serves them."""
-    policy: Policy = OPEN_SWARM
+    policy: Policy = SWARM_POLICY
     swarm_link: SwarmLink | None = None
     """The link of its private swarm, if it is in one."""
     known_members: Sequence[str] = ()

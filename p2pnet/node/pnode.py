@@ -243,7 +243,7 @@ class PNode:
         nursery.start_soon(self._community.follow_invitations)
         if neighbour:
             self._listener.neighbour_joined(neighbour)
-        nursery.start_soon(node.discovery.announce_neighbours, self._listener.neighbour_joined)
+        nursery.start_soon(node.discovery.announce_gateways, self._listener.neighbour_joined)
         await node.bridge.to_asyncio(self._contribution.start, timeout_s=NODE_START_S)
 
     async def leave(self) -> None:

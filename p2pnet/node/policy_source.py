@@ -12,7 +12,7 @@ from p2pnet.gossip.statements import Capabilities
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.records.record import OpenRecord
 from p2pnet.wiring import Slot
 
@@ -26,7 +26,7 @@ class PolicySource:
 
     def policy(self) -> Policy:
         """The policy as it is now. Thread-safe."""
-        return OPEN_SWARM
+        return SWARM_POLICY
 
     def member_seen(self, peer_id: str, capabilities: Capabilities) -> None:
         """Called on trio with each new member record, which may hint at a newer charter."""

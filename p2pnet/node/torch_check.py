@@ -9,6 +9,8 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
+from p2pnet.base.installation import how_to_complete
+
 logger = logging.getLogger(__name__)
 
 TORCH_IMPORT_TIMEOUT_S = 60.0
@@ -43,8 +45,6 @@ def why_cannot_compute(*, thorough: bool = False) -> str:
         thorough: import all of torch, not only the libraries that it depends on.
     """
     if not has_torch():
-        from p2pnet.base.installation import how_to_complete
-
         return f"a light install cannot compute: {how_to_complete()} to add torch"
     if error := import_error(thorough=thorough):
         return cannot_load(error)

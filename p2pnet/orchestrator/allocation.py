@@ -42,7 +42,7 @@ def allocate_requests(
         vnodes = [vnode for vnode in both if vnode not in following]
         requests[host] = pnode_pb2.AllocateRequest(
             network_id=history.network_id,
-            epoch=history.term,
+            term=history.term,
             manifest=history.manifest,
             graph=graph.to_json(),
             vnodes=vnodes,
@@ -76,7 +76,7 @@ def check_accepted(
             raise RefusedError("the host signed with another peer's key")
         problem = "the host signed something other than an allocation"
         row = parse_message(records_pb2.Allocation, accepted.payload, problem)
-        signed.append((row.network_id, row.vnode, row.host, row.epoch, tuple(row.standbys)))
+        signed.append((row.network_id, row.vnode, row.host, row.term, tuple(row.standbys)))
     if sorted(signed) != [
         (network_id, vnode, host, term, replicas[vnode][1:])
         for vnode in sorted(replicas)

@@ -161,7 +161,7 @@ class Controller:
             network_id=network.network_id,
             name=network.graph.name,
             state=network.state,
-            epoch=network.term,
+            term=network.term,
             step=training.step,
             committed_step=network.committed_step,
             orchestrator=network.key.peer_id,
@@ -236,11 +236,11 @@ class Controller:
         failed = event if isinstance(event, m.HostFailed) else None
         match event.call.request:
             case pnode_pb2.AllocateRequest() as request:
-                if self._recovery.pending.awaits(host, request.epoch):
+                if self._recovery.pending.awaits(host, request.term):
                     self._check_for_newer_claim(failed)
                     self._recovery.host_replied(event)
             case pnode_pb2.HeartbeatRequest() as request:
-                if request.epoch == network.term and network.ready:
+                if request.term == network.term and network.ready:
                     self._heartbeats.host_replied(event)
                     self._check_for_newer_claim(failed)
             case pnode_pb2.ReadyRequest():

@@ -147,11 +147,11 @@ class Publisher:
             network_id=state.network_id,
             name=state.graph.name,
             manifest=state.manifest,
-            epoch=term,
+            term=term,
             orchestrator=self._swarm.keypair.peer_id,
             vnodes=state.graph.vnodes(),
             state_url=state.parsed_manifest.state_url,
-            keepers=effect.log_replicas,
+            log_replicas=effect.log_replicas,
         ).SerializeToString(deterministic=True)
         self._term, self._network = term, network
         jobs = self._network_jobs()

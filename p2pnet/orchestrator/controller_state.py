@@ -229,7 +229,7 @@ class ControllerState:
         staying = [p for p in hosts.alive if not (hosts.is_leaving(p) or hosts.in_community(p))]
         return next_log_replicas(
             history.network_id,
-            history.log_replicas or parsed.keepers,
+            history.log_replicas or parsed.log_replicas,
             staying or [self.key.peer_id],
             () if parsed.any_orchestrator else parsed.orchestrators,
             self.hosts.relayed,
@@ -293,7 +293,7 @@ class ControllerState:
         if (shards := self.graph.lanes) > 1:
             for row, shard in product(rows, range(shards)):
                 if self.assignment.host(row.vnode, shard) == row.host:
-                    row.lanes.append(shard)
+                    row.shards.append(shard)
         return rows
 
     @property
@@ -361,7 +361,7 @@ class ControllerState:
 
     def release(self, host: str, term: int) -> m.CallHost:
         """The call that makes a former host drop its VNodes of all terms up to `term`."""
-        request = pnode_pb2.DropRequest(network_id=self.network_id, epoch=term)
+        request = pnode_pb2.DropRequest(network_id=self.network_id, term=term)
         return m.CallHost(host, request, RELEASE_TIMEOUT_S)
 
     def answer(self, ask: int, code: common_pb2.RefusalCode | None = None, why: str = "") -> None:
@@ -373,7 +373,7 @@ class ControllerState:
 def locations(term: int, replicas: Replicas) -> list[pnode_pb2.Location]:
     """The locations of all first replicas in a term, followed by those of the others."""
     return [
-        pnode_pb2.Location(vnode=vnode, host=host, epoch=term, standby=standby)
+        pnode_pb2.Location(vnode=vnode, host=host, term=term, standby=standby)
         for standby in (False, True)
         for vnode in sorted(replicas)
         for host in (replicas[vnode][1:] if standby else replicas[vnode][:1])

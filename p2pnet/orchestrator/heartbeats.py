@@ -82,7 +82,7 @@ class Heartbeats:
         self._beating[host] = None
         request = pnode_pb2.HeartbeatRequest(
             network_id=network.history.network_id,
-            epoch=network.term,
+            term=network.term,
             lease_s=CLAIM_LEASE_S,
             every_s=every_s,
             moved=network.assignment.to_proto() if network.assignment.number else None,

@@ -333,7 +333,7 @@ def _of_claim(payload: bytes, closed: bool) -> KnownNetwork | None:
     entry = log_pb2.LogEntry.FromString(payload)
     claim = entry.claim
     manifest = bare(claim.manifest)  # a copy, which does not keep the whole entry in memory
-    known = of_manifest(manifest, claim.epoch, claim.orchestrator, entry.keepers)
+    known = of_manifest(manifest, claim.term, claim.orchestrator, entry.log_replicas)
     return known and replace(known, hosts=tuple(claim.hosts), closed=closed)
 
 

@@ -140,7 +140,7 @@ class NetworkCalls:
         network = self._find(request.id.network_id)
         state = network.state
         known = state.computes(caller.peer_id, [request.vnode])
-        if not known or request.id.epoch < state.term:
+        if not known or request.id.term < state.term:
             # The caller has lost the VNode meanwhile, or never had it.
             raise RefusedError(
                 "that VNode has another host or a newer term", code=STALE_TERM, epoch=state.term

@@ -143,7 +143,9 @@ class Orchestrator:
         methods = {
             **self._calls.methods(),
             **served(self._submit, timeout_s=SUBMIT_HANDLER_S),
-            **served(self._leaving, self._lease, self._succeed, self._sight, self._standings),
+            **served(
+                self._leaving, self._lease, self._succeed, self._observe_address, self._standings
+            ),
             **served(self._overview, self._unload),
         }
         return {"Orchestrator": methods}
@@ -231,7 +233,7 @@ class Orchestrator:
         with _refusing():
             state = await self._start_submitted(request)
         locations = state.locations()
-        return pb.SubmitReply(network_id=state.network_id, epoch=state.term, locations=locations)
+        return pb.SubmitReply(network_id=state.network_id, term=state.term, locations=locations)
 
     async def _start_submitted(self, request: pb.SubmitRequest) -> ControllerState:
         manifest = open_manifest(request.manifest)
@@ -407,10 +409,12 @@ class Orchestrator:
         network = self._networks.get(network_id)
         return None if network is None else network.core.status()
 
-    async def _sight(self, request: pb.SightRequest, caller: Caller) -> pb.SightReply:
+    async def _observe_address(
+        self, request: pb.ObserveAddressRequest, caller: Caller
+    ) -> pb.ObserveAddressReply:
         key = self._trusted_key()
         sighting = sign_observed_address(key, caller.peer_id, caller.ip_group, request.challenge)
-        return pb.SightReply(sighting=sighting)
+        return pb.ObserveAddressReply(observed_address=sighting)
 
     async def _standings(self, request: pb.StandingsRequest, caller: Caller) -> pb.StandingsReply:
         self._trusted_key()
@@ -436,8 +440,8 @@ class Orchestrator:
             return True
         request = pb.SucceedRequest(
             network_id=state.network_id,
-            epoch=state.history.term,
-            keepers=state.history.log_replicas,
+            term=state.history.term,
+            log_replicas=state.history.log_replicas,
             manifest=state.manifest,
         )
         for peer_id in self._takeover.successors(state.history)[:SUCCESSORS_ASKED]:
@@ -448,17 +452,19 @@ class Orchestrator:
         return False
 
     async def _succeed(self, request: pb.SucceedRequest, caller: Caller) -> pb.SucceedReply:
-        target = of_manifest(request.manifest, request.epoch, caller.peer_id, request.keepers[:16])
+        target = of_manifest(
+            request.manifest, request.term, caller.peer_id, request.log_replicas[:16]
+        )
         if target is None or target.network_id != request.network_id:
             raise RefusedError("the manifest belongs to another network", code=BAD_REQUEST)
         known = self._takeover.known(request.network_id)
-        if known is not None and known.term > request.epoch:
+        if known is not None and known.term > request.term:
             raise RefusedError("another orchestrator has that network", code=BAD_REQUEST)
         with _refusing():
             reason = f"orchestrator {short(caller.peer_id)} hands it over"
             network = await self._take_over(target, reason, handed_by=caller.peer_id)
         await wait_until_set(network.settled, SUCCEED_TIMEOUT_S)  # the controller keeps trying
-        return pb.SucceedReply(epoch=network.state.term)
+        return pb.SucceedReply(term=network.state.term)
 
     async def _lease(self, request: pb.LeaseRequest, caller: Caller) -> pb.LeaseReply:
         if request.network_id in self._stored and not self._draining:
@@ -467,7 +473,7 @@ class Orchestrator:
         network = self._find(request.network_id)
         if not network.core.holds(self._swarm.now()):
             raise RefusedError("this orchestrator cannot write the network's log", code=BUSY)
-        return pb.LeaseReply(epoch=network.state.term, lease_s=CLAIM_LEASE_S)
+        return pb.LeaseReply(term=network.state.term, lease_s=CLAIM_LEASE_S)
 
     async def _leaving(self, request: pb.LeavingRequest, caller: Caller) -> pb.LeavingReply:
         return pb.LeavingReply(moved=await self.move_away(caller.peer_id))

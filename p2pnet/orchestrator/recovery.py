@@ -74,9 +74,9 @@ class Recovery:
     def load_relocations(self) -> None:
         """Reads earlier relocations from the log, which does not record their durations."""
         for (_, old), (_, new) in pairwise(self._network.history.claims):
-            if new.epoch == old.epoch + 1:  # otherwise the claims in between were compacted
+            if new.term == old.term + 1:  # otherwise the claims in between were compacted
                 before, after = placement_of(old), placement_of(new)
-                self.relocations += _relocations(before, after, new.epoch, new.reason)
+                self.relocations += _relocations(before, after, new.term, new.reason)
 
     def recover(self, reason: str, host: str = "") -> None:
         """Fails over from a host if possible, or else starts a recovery. Only acts when ready."""
@@ -377,7 +377,7 @@ def _relocations(
     """The VNodes whose hosts differ between two placements."""
     return [
         Relocation(
-            vnode=vnode, from_host=old, to_host=host, epoch=term, reason=reason, seconds=seconds
+            vnode=vnode, from_host=old, to_host=host, term=term, reason=reason, seconds=seconds
         )
         for vnode, host in sorted(after.items())
         if (old := before.get(vnode, host)) != host

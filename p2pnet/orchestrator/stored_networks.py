@@ -130,7 +130,7 @@ class StoredNetworks:
         if holder != self._swarm.keypair.peer_id:
             request = pb.LeaseRequest(network_id=history.network_id)
             with suppress(RemoteError):
-                term = (await self._swarm.call(holder, request, timeout_s=LEASE_TIMEOUT_S)).epoch
+                term = (await self._swarm.call(holder, request, timeout_s=LEASE_TIMEOUT_S)).term
         if term:
             why = "another orchestrator has that network"
             raise RefusedError(why, code=UNKNOWN_NETWORK, epoch=term, host=holder)

@@ -153,7 +153,7 @@ class Community:
 
     # Peers
 
-    def may_store(self, member: gossip_pb2.Advert) -> bool:
+    def may_store(self, member: gossip_pb2.MemberRecord) -> bool:
         return member.peer_id in self.trusted
 
     def may_host(self, member: Member, now_ms: int) -> bool:

@@ -104,10 +104,10 @@ def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
         raise ForgedError("a dataset is not signed by its owner")
     if about.name:
         check_name("dataset", about.name)
-    if not 1 <= about.part_samples <= about.samples <= SAMPLES_MAX:
+    if not 1 <= about.shard_samples <= about.samples <= SAMPLES_MAX:
         raise MalformedError("a dataset has no samples, or too many")
-    parts = -(-about.samples // about.part_samples)
-    if len(about.parts) != parts or parts > PARTS_MAX or {*map(len, about.parts)} != {32}:
+    parts = -(-about.samples // about.shard_samples)
+    if len(about.shards) != parts or parts > PARTS_MAX or {*map(len, about.shards)} != {32}:
         raise MalformedError(f"a dataset has up to {PARTS_MAX} parts, each with its digest")
     source_chars = len(about.earlier_source) + len(source_text(about))
     if about.size_bytes > parts * PART_BYTES_MAX or source_chars > SOURCE_CHARS_MAX:

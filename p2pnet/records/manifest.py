@@ -82,9 +82,9 @@ def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
         keys.public_key_of(peer_id)
     if manifest.owner_node:
         keys.public_key_of(manifest.owner_node)
-    check_log_replicas(manifest.keepers)
+    check_log_replicas(manifest.log_replicas)
     check_state_url(manifest.state_url)
-    if manifest.keepers and manifest.state_url:
+    if manifest.log_replicas and manifest.state_url:
         raise MalformedError("a manifest names both log replicas and a store for the log")
     if not 0 <= manifest.limits.expires_at_ms <= _WALL_MS_MAX:
         raise MalformedError("a manifest's expiry is out of range")
@@ -99,7 +99,7 @@ def _check_community(manifest: records_pb2.Manifest) -> None:
     check_network_id(manifest.community)
     if manifest.any_orchestrator or not 0 < len(manifest.orchestrators) <= TRUSTED_MAX:
         raise MalformedError(f"a community's network has 1 to {TRUSTED_MAX} trusted nodes")
-    if manifest.state_url or not set(manifest.keepers) <= set(manifest.orchestrators):
+    if manifest.state_url or not set(manifest.log_replicas) <= set(manifest.orchestrators):
         raise MalformedError("the log of a community's network must be on its trusted nodes")
     if manifest.owner_node:
         raise MalformedError("a community's network names no node of its owner")

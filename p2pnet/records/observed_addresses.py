@@ -42,7 +42,7 @@ def sign_observed_address(
     """States where a caller was seen. Raises MalformedError for an invalid challenge."""
     if len(challenge) != CHALLENGE_BYTES:
         raise MalformedError(f"the challenge must have {CHALLENGE_BYTES} bytes")
-    body = orchestrator_pb2.Sighting(
+    body = orchestrator_pb2.ObservedAddress(
         peer_id=peer_id, ip_group=group_of_caller(peer_id, observed), challenge=challenge
     )
     return key.sign(keys.OBSERVED_ADDRESS, body.SerializeToString(deterministic=True))
@@ -57,7 +57,7 @@ def open_observed_address(
         MalformedError, ForgedError: it is invalid, old, or about another peer.
     """
     signer = keys.verify(keys.OBSERVED_ADDRESS, signed)
-    body = parse_canonical(orchestrator_pb2.Sighting, signed.payload, _PAYLOAD_BYTES_MAX)
+    body = parse_canonical(orchestrator_pb2.ObservedAddress, signed.payload, _PAYLOAD_BYTES_MAX)
     if signer not in trusted or (body.peer_id, body.challenge) != (peer_id, challenge):
         raise ForgedError("no trusted node has confirmed its address")
     return body.ip_group

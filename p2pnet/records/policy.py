@@ -1,8 +1,8 @@
 """Who may store, compute, orchestrate and read: the policy of a node's swarm. Sans-I/O.
 
 Nodes and clients ask `policy()` for every decision, since the answers change with the charter.
-`OpenSwarm` documents the questions. `Community` does not inherit its answers, so a question that it
-lacks is a type error, and never a permission. Only features that exist in no open swarm test for a
+`SwarmPolicy` documents the questions. `Community` does not inherit its answers, so a question that
+it lacks is a type error, and never a permission. Only code for communities alone tests for a
 community. An empty `trusted` or `governors` proves nothing: the charter may not be known yet.
 """
 
@@ -11,19 +11,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
+from p2pnet.records.access import Access
+from p2pnet.records.community import Community, Member
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import Terms
 from p2pnet.records.service import Serves, Service, open_service, parse_signed, serves_all
 from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
 
-if TYPE_CHECKING:  # a node in an open swarm does not load communities
-    from p2pnet.records.access import Access
-    from p2pnet.records.community import Community, Member
-    from p2pnet.records.datasets import OpenDataset
 
-
-class OpenSwarm:
+class SwarmPolicy:
     """Any peer may do any work, as far as a network's manifest and access lists allow.
 
     Attributes:
@@ -53,7 +51,7 @@ class OpenSwarm:
 
     # Peers
 
-    def may_store(self, member: gossip_pb2.Advert) -> bool:
+    def may_store(self, member: gossip_pb2.MemberRecord) -> bool:
         """Whether a member may orchestrate a new network, and hold its log and states."""
         return member.capabilities.hosting and not member.capabilities.community
 
@@ -136,16 +134,14 @@ class OpenSwarm:
         return terms
 
 
-Policy: TypeAlias = "OpenSwarm | Community"
-OPEN_SWARM = OpenSwarm()
-PUBLIC_SWARM = OpenSwarm(is_private=False)
+Policy: TypeAlias = "SwarmPolicy | Community"
+SWARM_POLICY = SwarmPolicy()
+PUBLIC_SWARM = SwarmPolicy(is_private=False)
 
 
 def policy_of(charter: Service | None) -> Policy:
     """The policy that a verified list defines for clients."""
-    from p2pnet.records.community import Community
-
-    return Community.of(charter) or OPEN_SWARM
+    return Community.of(charter) or SWARM_POLICY
 
 
 @lru_cache(maxsize=4)
@@ -156,7 +152,5 @@ def open_policy(community_id: str, charter: bytes, is_public: bool = False) -> P
         ForgedError, MalformedError: see `open_service`.
     """
     if not community_id:
-        return PUBLIC_SWARM if is_public else OPEN_SWARM
-    from p2pnet.records.community import Community
-
+        return PUBLIC_SWARM if is_public else SWARM_POLICY
     return policy_of(open_service(parse_signed(charter))) if charter else Community(community_id)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pnet.base import keys
 from p2pnet.errors import ForgedError
+from p2pnet.records.charter import CHARTER_VERSION_MAX, MIX_TERMS, differences
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.service import Service, missing_signatures, open_draft, open_service
 from p2pnet.v1 import records_pb2
@@ -68,7 +69,6 @@ def ranks_by_id(service: Service) -> Mapping[str, int]:
     found = {version_id(service.payload): version, service.service_id: version}
     if not service.before_id:
         return found
-    from p2pnet.records.charter import CHARTER_VERSION_MAX
 
     return {**found, service.before_id: CHARTER_VERSION_MAX}
 
@@ -116,8 +116,6 @@ def newest_per_governor(proposals: Iterable[Service]) -> list[Service]:
 
 
 def _equal_but_for_mix(first: Service, *others: Service) -> bool:
-    from p2pnet.records.charter import MIX_TERMS, differences
-
     if first.charter is None or not first.charter.HasField("community"):
         return False
     return all(differences(first.payload, each.payload).keys() <= MIX_TERMS for each in others)

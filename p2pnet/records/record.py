@@ -115,7 +115,7 @@ def make_record(
     record = records_pb2.Record(
         key=key,
         kind=records_pb2.RecordKind.Name(kind),
-        epoch=term,
+        term=term,
         sequence=sequence,
         ttl_s=ttl_s,
         issued_at_ms=issued_at_ms,

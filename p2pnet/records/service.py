@@ -20,6 +20,8 @@ from typing import Any, TypeVar
 from p2pnet.base import keys
 from p2pnet.base.keys import parse_canonical
 from p2pnet.errors import ForgedError, MalformedError, RemoteError, UsageError
+from p2pnet.records import charter
+from p2pnet.records.charter import WHY_CHARS_MAX
 from p2pnet.records.manifest import NAME_CHARS_MAX, check_name, check_network_id
 from p2pnet.v1 import common_pb2, records_pb2
 
@@ -166,8 +168,6 @@ def check_manifest(manifest: records_pb2.ServiceManifest) -> None:
             f"{len(manifest.governors)}, the number of its governors"
         )
     if manifest.HasField("charter"):
-        from p2pnet.records import charter  # most nodes of an open swarm never see one
-
         charter.check(manifest)
     if len(manifest.says) > NAME_CHARS_MAX or not manifest.says.isprintable():
         raise MalformedError(f"a name has up to {NAME_CHARS_MAX} printable characters")
@@ -240,8 +240,6 @@ def _objections(
 
 def objection_terms(payload: bytes, why: str) -> bytes:
     """The bytes that a governor signs to object to a proposal; raises MalformedError."""
-    from p2pnet.records.charter import WHY_CHARS_MAX
-
     if not 0 < len(why) <= WHY_CHARS_MAX or not why.isprintable():
         raise MalformedError(
             f"an objection has a reason of up to {WHY_CHARS_MAX} printable characters"

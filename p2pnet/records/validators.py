@@ -57,7 +57,7 @@ def open_record(
         raise MalformedError(f"a record has an invalid TTL of {record.ttl_s} s")
     if len(record.body) > BODY_BYTES_MAX:
         raise MalformedError(f"a record's body of {len(record.body)} bytes is too long")
-    if max(record.epoch, record.sequence) > COUNTER_MAX:
+    if max(record.term, record.sequence) > COUNTER_MAX:
         raise MalformedError("a record's term or sequence has more than 63 bits")
     author = keys.peer_id_of(signed.public_key) if is_ours else keys.verify(keys.RECORD, signed)
     if record.key != key:
@@ -79,7 +79,7 @@ def open_record(
         key=key,
         author=author,
         kind=record.kind,
-        term=record.epoch,
+        term=record.term,
         sequence=record.sequence,
         ttl_s=record.ttl_s,
         issued_at_ms=record.issued_at_ms,
@@ -107,11 +107,11 @@ def _open_allocation(record: records_pb2.Record, author: str) -> records_pb2.All
         raise ForgedError("an allocation is not signed by its host")
     if allocation.claimant != author:
         raise ForgedError("an allocation was not published by its claimant")
-    if allocation.epoch != record.epoch:
+    if allocation.term != record.term:
         raise ForgedError("an allocation has a different term than its record")
     if record.key != vnode_key(allocation.network_id, allocation.vnode):
         raise ForgedError("an allocation is under another VNode's key")
-    _check_manifest(allocation.manifest, allocation.network_id, author, record.epoch)
+    _check_manifest(allocation.manifest, allocation.network_id, author, record.term)
     return allocation
 
 
@@ -122,14 +122,14 @@ def _open_network(record: records_pb2.Record, author: str) -> records_pb2.Networ
     for vnode in network.vnodes:
         check_name("VNode", vnode, KEY_PART_CHARS_MAX)
     _check_texts("state URLs", [network.state_url], 1)
-    _check_texts("log replicas", network.keepers, _LOG_REPLICAS_MAX)
+    _check_texts("log replicas", network.log_replicas, _LOG_REPLICAS_MAX)
     if network.orchestrator != author:
         raise ForgedError("a network's record was not published by its orchestrator")
-    if network.epoch != record.epoch:
+    if network.term != record.term:
         raise ForgedError("a network's record has a different term than its body")
     if record.key not in (name_key(network.name), network_key(network.network_id)):
         raise ForgedError("a network's record is under neither its name's nor its id's key")
-    manifest = _check_manifest(network.manifest, network.network_id, author, record.epoch)
+    manifest = _check_manifest(network.manifest, network.network_id, author, record.term)
     if manifest.name != network.name:
         raise ForgedError("a network's record has a different name than its manifest")
     return network
@@ -141,7 +141,7 @@ def _open_service(record: records_pb2.Record) -> records_pb2.SignedService:
     ranks = ranks_by_key(open_list_or_proposal(signed))
     if record.key not in ranks:
         raise ForgedError("a service's record is under the wrong key")
-    if record.epoch != ranks[record.key]:  # holders keep the 32 records of highest term
+    if record.term != ranks[record.key]:  # holders keep the 32 records of highest term
         raise ForgedError("a service's record has a term that differs from its version")
     return signed
 

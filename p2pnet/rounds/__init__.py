@@ -25,10 +25,10 @@ For a community, where strangers train and may cheat, continue in `community.orc
 8. `penalties` and `backoff`: what a wrong result costs, and what a missing one does.
 
 `community.member` does the work that this orchestrator asks for; begin with its `worker`.
-`open_swarm` has both sides for a swarm without a community; begin with its `round`.
+`swarm` has both sides for a swarm without a community; begin with its `round`.
 
-Some names are fixed by the protocol. A `Unit` is a peer's signed statement about an inner loop. A
-`RoundStart` lists the weights that a round starts from, and a field named `base` is their digest.
+In the protocol, an `UpdateReport` is a peer's signed statement about an inner loop. A `RoundStart`
+lists the weights that a round starts from, and a `start_digest` identifies them.
 `repeated` is the result of a replay, and an `Inspection` asks to fetch or to compare an update.
 Throughout, `why` is the reason for which something is left out, and is empty if it is not, and
 `after` is the job's step from which a round starts.

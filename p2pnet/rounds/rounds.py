@@ -27,7 +27,7 @@ DIGEST_BYTES = 32  # SHA-256
 # Units: a peer's signed description of its inner loop
 
 
-def base_of(
+def start_digest_of(
     step: int, states: Mapping[str, common_pb2.BlobRef], statements: Iterable[common_pb2.Signed]
 ) -> bytes:
     """Identifies a round's starting point: SHA-256 of a commit's step, states and `statements`.
@@ -50,12 +50,12 @@ def job_statements(history: History) -> tuple[common_pb2.Signed, ...]:
 
 def job_digest(statements: Iterable[common_pb2.Signed]) -> bytes:
     """Identifies the result of `job_statements`."""
-    return base_of(0, {}, statements)
+    return start_digest_of(0, {}, statements)
 
 
-def base_in(history: History, commit: log_pb2.Commit) -> bytes:
-    """Returns `base_of` for a commit in a network's log."""
-    return base_of(int(commit.step), commit.states, job_statements(history))
+def start_digest_in(history: History, commit: log_pb2.Commit) -> bytes:
+    """Returns `start_digest_of` for a commit in a network's log."""
+    return start_digest_of(int(commit.step), commit.states, job_statements(history))
 
 
 def digest_of(states: Mapping[str, common_pb2.BlobRef]) -> bytes:
@@ -68,9 +68,9 @@ def digest_of(states: Mapping[str, common_pb2.BlobRef]) -> bytes:
 
 
 def open_update(
-    signed: common_pb2.Signed, network_id: str, bases: Container[bytes], trainer: str = ""
-) -> tuple[str, pnode_pb2.Unit]:
-    """Verifies and parses a signed unit. Returns its signer and the unit.
+    signed: common_pb2.Signed, network_id: str, start_digests: Container[bytes], trainer: str = ""
+) -> tuple[str, pnode_pb2.UpdateReport]:
+    """Verifies and parses a signed report. Returns its signer and the report.
 
     Args:
         trainer: the peer whose inner loop the signer has replayed; "" for the signer's own.
@@ -80,14 +80,17 @@ def open_update(
     """
     peer = keys.verify(keys.ROUND_UPDATE, signed)
     problem = "a peer's result of a round cannot be parsed"
-    unit = keys.parse_message(pnode_pb2.Unit, signed.payload, problem)
-    if (unit.network_id, unit.trainer) != (network_id, trainer) or unit.base not in bases:
+    report = keys.parse_message(pnode_pb2.UpdateReport, signed.payload, problem)
+    if (report.network_id, report.trainer) != (
+        network_id,
+        trainer,
+    ) or report.start_digest not in start_digests:
         raise ForgedError("a peer's result is not the one that it was asked for")
-    if assignment_of(unit).steps > LOOP_STEPS_MAX or unit.samples > ASSIGNED_MAX:
+    if assignment_of(report).steps > LOOP_STEPS_MAX or report.samples > ASSIGNED_MAX:
         raise MalformedError("a peer has trained no steps, or too many")
-    if len(unit.update.digest) != DIGEST_BYTES or not math.isfinite(unit.loss):
+    if len(report.update.digest) != DIGEST_BYTES or not math.isfinite(report.loss):
         raise MalformedError("a peer's result lacks an update or a loss")
-    return peer, unit
+    return peer, report
 
 
 # The peers' progress in a round
@@ -105,7 +108,7 @@ class Contribution:
     steps: int = 0
     micro_batches: int = 0
     update: int = 0  # the samples of its pseudo-gradient; 0: none yet, or rejected
-    unsure: bool = False  # in an open swarm: its update does not count until it is verified
+    unsure: bool = False  # in a swarm: its update does not count until it is verified
     why: str = ""
     progress_at: float = 0.0  # when it last made progress
     restarts: int = 0

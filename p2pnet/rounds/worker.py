@@ -28,7 +28,7 @@ from p2pnet.rounds.algorithm import assignments
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop
 from p2pnet.rounds.community.member.worker import CommunityWorker
 from p2pnet.rounds.host.round_trainer import RoundTrainer
-from p2pnet.rounds.open_swarm.worker import OpenSwarmWorker
+from p2pnet.rounds.swarm.worker import OpenSwarmWorker
 from p2pnet.rounds.timings import EVICTABLE_S, NOTICE_S, POLL_LEASE_S, POLL_WAIT_S
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
@@ -134,7 +134,7 @@ class DilocoWorker(RoundWorker):
         if entry is None:
             entry = self._add(network_id, request)
         elif entry.trainer.log.is_stuck:
-            entry.trainer.log = self._logs.open(network_id, request.manifest, request.keepers)
+            entry.trainer.log = self._logs.open(network_id, request.manifest, request.log_replicas)
         try:
             await entry.trainer.check_caller(caller)
         except RefusedError:
@@ -173,7 +173,7 @@ class DilocoWorker(RoundWorker):
             self._blobs,
             self._compute,
             self._memory,
-            self._logs.open(network_id, request.manifest, request.keepers),
+            self._logs.open(network_id, request.manifest, request.log_replicas),
             InnerLoop(self._compute, self._faults.make_runner, spare),
             self._admit,
             partial(self._end, network_id),

@@ -168,8 +168,8 @@ class ForgingMember(GossipNode):
         if reply is None or self._forge_rng.random() >= _FORGED_FRACTION:
             return reply
         message = gossip_pb2.GossipMessage.FromString(reply)
-        for signed in message.adverts:
-            member_record = gossip_pb2.Advert.FromString(signed.payload)
+        for signed in message.member_records:
+            member_record = gossip_pb2.MemberRecord.FromString(signed.payload)
             member_record.incarnation += 1
             signed.payload = member_record.SerializeToString(deterministic=True)
         return message.SerializeToString()
@@ -181,7 +181,7 @@ def _forged_set(value: bytes) -> bytes:
     for entry in held.records:
         record = records_pb2.Record.FromString(entry.record.payload)
         body = records_pb2.NetworkRecord.FromString(record.body)
-        record.epoch = body.epoch = body.epoch + 1
+        record.term = body.term = body.term + 1
         record.body = body.SerializeToString(deterministic=True)
         entry.record.payload = record.SerializeToString(deterministic=True)
     return held.SerializeToString()

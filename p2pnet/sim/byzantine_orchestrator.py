@@ -87,14 +87,14 @@ class ByzantineOrchestrator:
         )
         mine = history.orchestrator == self.machine.peer_id
         if mine:
-            entry.commit.epoch = max(1, entry.commit.epoch - 1)
-        if entry.commit.epoch < history.term or not mine:
+            entry.commit.term = max(1, entry.commit.term - 1)
+        if entry.commit.term < history.term or not mine:
             await self._propose(history, entry)
 
     async def _claim_ahead(self, history: History) -> None:
         """Claims a wrong term."""
         entry = log_pb2.LogEntry.FromString(self._next_claim(history).payload)
-        entry.claim.epoch += self._rng.choice((-1, 1, 7))
+        entry.claim.term += self._rng.choice((-1, 1, 7))
         await self._propose(history, entry)
 
     async def _propose(self, history: History, entry: log_pb2.LogEntry) -> None:

@@ -66,7 +66,7 @@ async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: 
             reply = await session.call(peer_id, request, timeout_s=timeout_s)
         except P2PNetError:
             return None
-        vnodes, term = job.graph.vnodes(), int(reply.epoch)
+        vnodes, term = job.graph.vnodes(), int(reply.term)
         info = NetworkInfo(
             network_id, job.graph.name, peer_id, vnodes, term, "", manifest=job.manifest
         )

@@ -43,7 +43,7 @@ def network_record(
         network_id=network_id_of(manifest),
         name=name,
         manifest=manifest,
-        epoch=term,
+        term=term,
         orchestrator=author.peer_id,
         vnodes=["fc1"],
         state_url="peers:",

@@ -47,7 +47,7 @@ def manifest_of(
         name=name,
         spec_digest=spec_digest,
         any_orchestrator=True,
-        keepers=log_replicas,
+        log_replicas=log_replicas,
         limits=records_pb2.Limits(hosts_min=hosts_min) if hosts_min else None,
     )
     return OWNER_KEY.sign(MANIFEST, manifest.SerializeToString(deterministic=True))

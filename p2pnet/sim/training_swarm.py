@@ -308,7 +308,7 @@ class TrainingSwarm:
             for signed in pnode_pb2.AllocateReply.FromString(reply).acceptances:
                 allocation = records_pb2.Allocation.FromString(signed.payload)
                 accepted = checker.Accepted(
-                    allocation.vnode, int(allocation.epoch), allocation.claimant, who
+                    allocation.vnode, int(allocation.term), allocation.claimant, who
                 )
                 self._saw(allocation.network_id, accepted)
         elif method == "VNode/Save":

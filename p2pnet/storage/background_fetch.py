@@ -33,7 +33,7 @@ NAMED_HOLDERS_MAX = 8
 ASK_TIMEOUT_S = 10.0
 FETCH_RETRY_S, FETCH_RETRY_MAX_S = 2.0, 600.0
 TRIES_MAX = 200  # about a day, at the longest backoff
-_FORMAT = MessageFormat(data_pb2.KeepStatesRequest, b"prom", version=1, bytes_max=4 << 20)
+_FORMAT = MessageFormat(data_pb2.StoreStatesRequest, b"prom", version=1, bytes_max=4 << 20)
 
 
 class BackgroundFetcher:
@@ -54,7 +54,7 @@ class BackgroundFetcher:
 
     def services(self) -> dict[str, Method]:
         """The methods of the gRPC service Data."""
-        return served(self._keep_states)
+        return served(self._store_states)
 
     def start(self) -> None:
         """Resumes the fetches that were pending before a restart."""
@@ -69,9 +69,9 @@ class BackgroundFetcher:
         """Cancels all fetches; they resume at the next start."""
         await self._tasks.close()
 
-    async def _keep_states(
-        self, request: data_pb2.KeepStatesRequest, caller: Caller
-    ) -> data_pb2.KeepStatesReply:
+    async def _store_states(
+        self, request: data_pb2.StoreStatesRequest, caller: Caller
+    ) -> data_pb2.StoreStatesReply:
         check_network_id(request.network_id)
         if why := self._why_refused(request):
             raise RefusedError(why, code=NO_MEMORY)
@@ -79,9 +79,9 @@ class BackgroundFetcher:
             with refused_as(NO_MEMORY, ResourceError):
                 await asyncio.to_thread(self._write, request)
             self._fetch_later(request)
-        return data_pb2.KeepStatesReply()
+        return data_pb2.StoreStatesReply()
 
-    def _why_refused(self, request: data_pb2.KeepStatesRequest) -> str:
+    def _why_refused(self, request: data_pb2.StoreStatesRequest) -> str:
         if not self._enabled:
             return "this peer contributes no storage"
         if request.network_id not in self._fetching and len(self._fetching) >= FETCHING_MAX:
@@ -94,7 +94,7 @@ class BackgroundFetcher:
             return "a state is not named by its SHA-256 and at most 8 holders"
         return ""
 
-    def _fetch_later(self, request: data_pb2.KeepStatesRequest) -> None:
+    def _fetch_later(self, request: data_pb2.StoreStatesRequest) -> None:
         task = self._fetching[request.network_id] = self._tasks.spawn(self._fulfil(request))
         task.add_done_callback(lambda task: self._ended(request.network_id, task))
 
@@ -102,7 +102,7 @@ class BackgroundFetcher:
         if self._fetching.get(network_id) is task:
             del self._fetching[network_id]
 
-    async def _fulfil(self, request: data_pb2.KeepStatesRequest) -> None:
+    async def _fulfil(self, request: data_pb2.StoreStatesRequest) -> None:
         backoff, network_id = Backoff(FETCH_RETRY_S, FETCH_RETRY_MAX_S), request.network_id
         for _ in range(TRIES_MAX):
             try:
@@ -117,13 +117,13 @@ class BackgroundFetcher:
                 break
         await asyncio.to_thread(self._unlink, network_id)
 
-    def _write(self, request: data_pb2.KeepStatesRequest) -> None:
+    def _write(self, request: data_pb2.StoreStatesRequest) -> None:
         write_private(self._directory / request.network_id, _FORMAT.seal(request))
 
     def _unlink(self, network_id: str) -> None:
         (self._directory / network_id).unlink(missing_ok=True)
 
-    async def _ask_next(self, request: data_pb2.KeepStatesRequest) -> None:
+    async def _ask_next(self, request: data_pb2.StoreStatesRequest) -> None:
         """Asks the next willing peer in the chain to fetch the same states from this node."""
         me, left = self._swarm.keypair.peer_id, list(request.next)
         states = [
@@ -136,7 +136,7 @@ class BackgroundFetcher:
         ]
         while left:
             peer_id = left.pop(0)
-            asked = data_pb2.KeepStatesRequest(
+            asked = data_pb2.StoreStatesRequest(
                 network_id=request.network_id, states=states, next=left
             )
             try:

@@ -37,7 +37,7 @@ from p2pnet.net.rpc.methods import Caller
 from p2pnet.records.access import EXPORT
 from p2pnet.records.keyspace import network_key
 from p2pnet.records.manifest import community_of, network_id_of
-from p2pnet.v1 import common_pb2, kept_pb2
+from p2pnet.v1 import common_pb2, stored_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ RIGHTS_FRESH_S = 5.0  # how long the result of reading a log is reused
 LEARNS_S = 0.5  # replicas may learn of a claim this much later than its hosts
 READ_RIGHTS_S = 10.0
 QUICK_LOOKUP_S = 3.0
-_FORMAT = MessageFormat(kept_pb2.KeptGuard, b"grd", version=1, bytes_max=1 << 20)
+_FORMAT = MessageFormat(stored_pb2.StoredGuard, b"grd", version=1, bytes_max=1 << 20)
 
 
 @dataclass(slots=True)
@@ -166,7 +166,9 @@ class BlobAccess:
         self, digest: bytes, manifests: Mapping[str, common_pb2.Signed], *, is_shard: bool
     ) -> None:
         if self._directory is not None:
-            data = _FORMAT.seal(kept_pb2.KeptGuard(manifests=manifests.values(), is_shard=is_shard))
+            data = _FORMAT.seal(
+                stored_pb2.StoredGuard(manifests=manifests.values(), is_shard=is_shard)
+            )
             await asyncio.to_thread(write_private, self._directory / digest.hex(), data)
 
     async def drop(self, digest: bytes) -> None:
@@ -249,13 +251,13 @@ class BlobAccess:
         except P2PNetError:
             return ()
         record = network_record_in(found)
-        return () if record is None else tuple(record.keepers)
+        return () if record is None else tuple(record.log_replicas)
 
 
-def _load(path: Path) -> kept_pb2.KeptGuard:
+def _load(path: Path) -> stored_pb2.StoredGuard:
     """Loads a file written by `BlobAccess.put`. If it is damaged, nobody gets that state."""
     try:
-        return _FORMAT.read(path) or kept_pb2.KeptGuard()
+        return _FORMAT.read(path) or stored_pb2.StoredGuard()
     except LocalError as error:
         logger.warning("cannot read the access restrictions of a state from %s: %s", path, error)
-        return kept_pb2.KeptGuard()
+        return stored_pb2.StoredGuard()

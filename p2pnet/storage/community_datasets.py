@@ -166,7 +166,7 @@ class CommunityDatasets(DatasetService):
             raise RefusedError("another shard of the dataset is arriving", code=BUSY)
         others = sum(size for digest, size in upload.received.items() if digest != shard.digest)
         room = min(SHARD_FILE_BYTES_MAX, about.size_bytes - others)
-        if shard.digest not in about.parts or shard.size_bytes > room:
+        if shard.digest not in about.shards or shard.size_bytes > room:
             raise RefusedError("a shard does not match its dataset's description", code=BAD_REQUEST)
         upload.is_receiving = True
         try:
@@ -221,9 +221,11 @@ class CommunityDatasets(DatasetService):
         reply.dropped.extend(self._dropped[name] for name in known if name in self._dropped)
         return reply
 
-    async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
+    async def _store_dataset(
+        self, request: data_pb2.StoreDatasetRequest, caller: Caller
+    ) -> data_pb2.StoreDatasetReply:
         if self._swarm.policy().serves_strangers:
-            return await super()._keep(request, caller)
+            return await super()._store_dataset(request, caller)
         community, dataset = self._as_trusted(), open_dataset(request.dataset)
         name = dataset.dataset_id
         if not self._holds(name):
@@ -237,19 +239,19 @@ class CommunityDatasets(DatasetService):
             status.proposed_until_ms = max(status.proposed_until_ms, until_ms)
             await self._save()
             await self._announce(dataset)
-        return data_pb2.KeepReply()
+        return data_pb2.StoreDatasetReply()
 
     async def _obtain(
         self,
         community: Community,
         dataset: OpenDataset,
-        request: data_pb2.KeepRequest,
+        request: data_pb2.StoreDatasetRequest,
         caller: Caller,
     ) -> None:
         """Completes an upload, or else fetches a dataset that the community has admitted."""
         name = dataset.dataset_id
         if (upload := self._uploads.get(name)) and len(upload.received) == len(
-            {*dataset.about.parts}
+            {*dataset.about.shards}
         ):
             return await self._copy(dataset, ())
         wanted = data_pb2.ListDatasetsRequest(name=name)
@@ -500,7 +502,7 @@ class CommunityDatasets(DatasetService):
 
     async def _offer(self, dataset: OpenDataset, peers: Sequence[str]) -> None:
         me = self._swarm.keypair.peer_id
-        offer = data_pb2.KeepRequest(dataset=dataset.signed, holders=[me])
+        offer = data_pb2.StoreDatasetRequest(dataset=dataset.signed, holders=[me])
         await call_each(self._swarm, peers, offer, KEEP_TIMEOUT_S)
 
 

@@ -64,7 +64,7 @@ class DatasetAccess:
         dataset, policy = self._held.get(request.dataset_id), self._swarm.policy()
         if reads_everything(policy, caller.peer_ids):
             return  # also under a new id, as when a governor signs a colleague's dataset again
-        if dataset is None or request.digest not in dataset.about.parts:
+        if dataset is None or request.digest not in dataset.about.shards:
             raise RefusedError("this peer does not hold that dataset", code=STATE_LOST)
         copies_until = self._new_holders.get((dataset.dataset_id, caller.peer_id), -math.inf)
         if (
@@ -131,4 +131,4 @@ class DatasetAccess:
         found = await self._swarm.find_records(network_key(network_id), timeout_s=QUICK_LOOKUP_S)
         if (record := network_record_in(found)) is None:
             raise UnreachableError("the DHT has no record of that network")
-        return await self._logs.open(network_id, record.manifest, record.keepers).history()
+        return await self._logs.open(network_id, record.manifest, record.log_replicas).history()

@@ -114,7 +114,7 @@ class DatasetService:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
                 self._suspect[found.dataset_id] = False
-                self._blobs.shards.recall(found.dataset_id, found.about.parts)
+                self._blobs.shards.recall(found.dataset_id, found.about.shards)
         except (DecodeError, RemoteError, OSError) as error:
             file = self._directory / name
             otherwise = f"cannot use {file}: {error}; delete the file to drop the dataset"
@@ -122,7 +122,7 @@ class DatasetService:
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC methods."""
-        keep = served(self._keep, timeout_s=transfer_s(BLOBS_BYTES_MAX))
+        keep = served(self._store_dataset, timeout_s=transfer_s(BLOBS_BYTES_MAX))
         put = served(self._put_shard, timeout_s=transfer_s(PART_BYTES_MAX))
         return {"Data": keep | put | served(self._drop, self._list) | self._states.services()}
 
@@ -157,25 +157,27 @@ class DatasetService:
         if (first := await anext(chunks, None)) is None:
             raise RefusedError("an upload has no shard", code=BAD_REQUEST)
         dataset, shard = open_dataset(first.dataset), first.chunk
-        if shard.digest not in dataset.about.parts or shard.size_bytes > SHARD_FILE_BYTES_MAX:
+        if shard.digest not in dataset.about.shards or shard.size_bytes > SHARD_FILE_BYTES_MAX:
             raise RefusedError("a shard does not match its dataset's description", code=BAD_REQUEST)
         rest = (each.chunk async for each in chunks)
         with refused_as(NO_MEMORY, ResourceError):
             await self._blobs.shards.receive(dataset.dataset_id, shard, rest, evict=True)
         return vnode_pb2.BlobPutReply()
 
-    async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
+    async def _store_dataset(
+        self, request: data_pb2.StoreDatasetRequest, caller: Caller
+    ) -> data_pb2.StoreDatasetReply:
         dataset = open_dataset(request.dataset)
         name = dataset.dataset_id
         if name in self._dropped:
             no = refusal(CLOSED, "the owner has deleted this dataset")
-            return data_pb2.KeepReply(refusal=no, dropped=self._dropped[name])
+            return data_pb2.StoreDatasetReply(refusal=no, dropped=self._dropped[name])
         self._asked_at[name] = self._swarm.now()
         if self._holds(name):
             if request.new_holder and peer_id_of(dataset.about.owner) in caller.peer_ids:
                 public_key_of(request.new_holder)  # validates it
                 self._access.allow_copy(dataset, request.new_holder)
-            return data_pb2.KeepReply()
+            return data_pb2.StoreDatasetReply()
         if why := self._why_refused(dataset):
             raise RefusedError(why, code=NO_MEMORY)
         self._busy[name] = None
@@ -184,7 +186,7 @@ class DatasetService:
                 await self._store(dataset, request.holders[:COPIES], request.network_id)
         finally:
             self._busy.pop(name, None)
-        return data_pb2.KeepReply()
+        return data_pb2.StoreDatasetReply()
 
     async def _store(
         self,
@@ -197,7 +199,7 @@ class DatasetService:
         """Fetches a dataset's missing shards, and becomes its holder. Raises as `keep_all`."""
         name = dataset.dataset_id
         await self._blobs.shards.keep_all(
-            name, dataset.about.parts, holders, evict=evict, network_id=network_id
+            name, dataset.about.shards, holders, evict=evict, network_id=network_id
         )
         await asyncio.to_thread(self._write, name, dataset.signed)
         self._suspect.pop(name, None)
@@ -252,7 +254,7 @@ class DatasetService:
         """Whether a network's text files name a dataset, as a release's config.json its adapter."""
         if files.about.owner != dataset.about.owner or files.dataset_id in self._suspect:
             return False
-        first = common_pb2.BlobRef(digest=files.about.parts[0])  # has the config
+        first = common_pb2.BlobRef(digest=files.about.shards[0])  # has the config
         return dataset.dataset_id.encode() in await self._blobs.shards.fetch(
             first, files.dataset_id
         )
@@ -338,7 +340,7 @@ class DatasetService:
         dataset = self._kept.get(name)
         if dataset is None:
             return
-        parts = dataset.about.parts
+        parts = dataset.about.shards
         try:
             try:
                 await self._blobs.shards.keep_all(name, parts, ())
@@ -373,7 +375,7 @@ class DatasetService:
         others = [peer for peer, view in members.items() if view.hosting and peer not in holders]
         for peer_id in nearest(dataset.dataset_id, others)[:COPIES]:
             self._access.allow_copy(dataset, peer_id)
-            request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
+            request = data_pb2.StoreDatasetRequest(dataset=dataset.signed, holders=holders)
             reply = await self._swarm.call(peer_id, request, timeout_s=KEEP_TIMEOUT_S)
             if reply.HasField("dropped"):
                 await self._give_up(reply.dropped)

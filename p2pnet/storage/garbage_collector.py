@@ -41,7 +41,7 @@ from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.storage.referenced_states import needed_states
 from p2pnet.storage.retention import BlobRetention, Owner
-from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, vnode_pb2
+from p2pnet.v1 import common_pb2, log_pb2, stored_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ HINT_TRIES, HINT_RETRY_S = 3, 0.5  # replicas learn of a cancellation a moment a
 HINT_AGAIN_S = 10.0  # repeated hints about a network are refused for this long
 HINTED_MAX = 256
 READ_LOGS_MAX = 16_384  # how many logs are remembered as read
-_FORMAT = MessageFormat(kept_pb2.KeptBlobOwners, b"ownr", version=1, bytes_max=64 << 20)
+_FORMAT = MessageFormat(stored_pb2.StoredBlobOwners, b"ownr", version=1, bytes_max=64 << 20)
 
 Listings = Sequence[tuple[str, log_pb2.LogSummary]]
 """The replicas of a log, each with its summary of it; the longest log first."""
@@ -154,7 +154,7 @@ class GarbageCollector:
         records = await self._swarm.find_records(network_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
         if (record := network_record_in(records)) is not None:
             self._needs.submitted(owner)
-            replies = await _list_logs(self._swarm, record.keepers, owner)
+            replies = await _list_logs(self._swarm, record.log_replicas, owner)
             return not any(log.closed for reply in replies.values() for log in reply.logs)
         return bool(await self._swarm.find_records(dataset_key(owner), timeout_s=LOOKUP_TIMEOUT_S))
 
@@ -256,7 +256,7 @@ class GarbageCollector:
         if self._file is None or owners == self._saved:
             return
         self._saved = owners
-        kept = kept_pb2.KeptBlobOwners()
+        kept = stored_pb2.StoredBlobOwners()
         for name, owner in owners.items():
             kept.owners.add(id=name, digests=owner.digests, uploader=owner.uploader)
         try:
@@ -292,7 +292,7 @@ async def _list_logs(
 def _load(file: Path) -> dict[str, Owner]:
     """Loads the saved owners; returns none on an error, as most can be recovered from the logs."""
     try:
-        kept = _FORMAT.read(file) or kept_pb2.KeptBlobOwners()
+        kept = _FORMAT.read(file) or stored_pb2.StoredBlobOwners()
     except LocalError as error:
         logger.warning("ignoring the owners of stored states in %s: %s", file, error)
         return {}

@@ -130,7 +130,7 @@ def view_of(member: Member) -> MemberView:
     record = member.member_record
     offer, coordinate = record.capabilities, record.coordinate
     if offer.relays and coordinate is not None:
-        hidden = 1 if offer.meets else 2
+        hidden = 1 if offer.allows_hole_punching else 2
         coordinate = replace(coordinate, hidden=hidden, relayed=offer.relayed_bytes_per_s)
     return MemberView(
         peer_id=member.peer_id,
@@ -145,7 +145,7 @@ def view_of(member: Member) -> MemberView:
         ip_group=ip_group(member.peer_id, next(iter(record.addrs), "")),
         coordinate=coordinate,
         suspect=member.state is State.SUSPECT,
-        neighbours=offer.neighbours,
+        gateways=offer.gateways,
         workers=max(1, min(offer.workers, int(offer.cpus))),
         fingerprint=offer.fingerprint,
         authorities=authorities_of(offer.credentials, member.peer_id, clock.wall_ms()),

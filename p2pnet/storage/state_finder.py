@@ -30,7 +30,7 @@ class WantedState:
         returns_data: it is needed in memory, and not only on the disk.
         is_public, bytes_max: as for `BlobService.hold`.
         is_anonymous: its holders are not told which network it is for.
-        base_of: the digests of the chain of states whose merges wait for this one.
+        start_digest_of: the digests of the chain of states whose merges wait for this one.
     """
 
     ref: BlobRef
@@ -39,7 +39,7 @@ class WantedState:
     is_public: bool = False
     bytes_max: int = 0
     is_anonymous: bool = False
-    base_of: tuple[bytes, ...] = ()
+    start_digest_of: tuple[bytes, ...] = ()
 
 
 class StateFinder:
@@ -128,13 +128,13 @@ class StateFinder:
         return await self._download(wanted, request, into)
 
     async def _merge(self, wanted: WantedState, offer: DeltaOffered, merger: PatchMerger) -> bytes:
-        chain = (*wanted.base_of, wanted.ref.digest)
+        chain = (*wanted.start_digest_of, wanted.ref.digest)
         if offer.base.digest in chain or len(chain) > CHAIN_MAX:
             raise MalformedError("a peer offered a chain of deltas that is too long")
         is_trusted = self._swarm.keypair.peer_id in self._swarm.policy().trusted
         if is_trusted and not await merger.has_base(offer.base.digest):
             # It needs the base anyway, which other releases share.
-            await self.find(WantedState(offer.base, wanted.ownership, base_of=chain))
+            await self.find(WantedState(offer.base, wanted.ownership, start_digest_of=chain))
         await merger.fetch(offer, wanted.ref, wanted.ownership)
         return await asyncio.to_thread(self._read, wanted) if wanted.returns_data else b""
 

@@ -120,8 +120,8 @@ class _Slot:
     def __str__(self) -> str:
         what = self.entry.WhichOneof("what") or "nothing"
         number = {
-            "claim": f" of term {self.entry.claim.epoch}",
-            "commit": f" of step {self.entry.commit.step} in term {self.entry.commit.epoch}",
+            "claim": f" of term {self.entry.claim.term}",
+            "commit": f" of step {self.entry.commit.step} in term {self.entry.commit.term}",
         }.get(what, "")
         return f"slot {self.entry.slot}: a {what}{number} by {short(self.signer)}"
 
@@ -177,7 +177,7 @@ def _log_of(recording: Recording) -> tuple[list[_Slot], list[Violation]]:
         previous = keys.sha256(signed.payload)
         why = _why_void(entry, signer, term, claimant, closed=closed)
         if not why and entry.WhichOneof("what") == "claim":
-            term, claimant = entry.claim.epoch, signer
+            term, claimant = entry.claim.term, signer
         closed = closed or (not why and entry.WhichOneof("what") == "closing")
         slots.append(_Slot(signed, entry, signer, why))
     return slots, found
@@ -189,11 +189,11 @@ def _why_void(
     what = entry.WhichOneof("what")
     if closed:
         return "its owner had closed the network"
-    if what == "claim" and entry.claim.epoch != term + 1:
+    if what == "claim" and entry.claim.term != term + 1:
         return f"the previous term is {term}"
     if what == "claim" and entry.claim.orchestrator != signer:
         return "another peer signed it"
-    if what == "commit" and (entry.commit.epoch, signer) != (term, claimant):
+    if what == "commit" and (entry.commit.term, signer) != (term, claimant):
         return f"the last claim has term {term} and is by {short(claimant)}"
     return ""
 
@@ -282,7 +282,7 @@ def _check_acknowledged(
 
 def _check_accepted(slots: Sequence[_Slot], accepted: Sequence[Accepted]) -> Iterator[Violation]:
     claims = {
-        (int(slot.entry.claim.epoch), slot.signer): slot.entry.claim
+        (int(slot.entry.claim.term), slot.signer): slot.entry.claim
         for slot in slots
         if not slot.why and slot.entry.HasField("claim")
     }

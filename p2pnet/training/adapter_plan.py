@@ -23,8 +23,8 @@ from p2pnet.language.release_memory import release_warning
 from p2pnet.language.weight_format import bytes_to_train, choose_format, free_bytes, hosts_of
 from p2pnet.platforms.paths import has_separator
 from p2pnet.training.batch_size import usual_batch_size
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.epoch_size import EpochSize, loaded_size
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.expected_time import planned_s, recipe_json
 from p2pnet.training.fine_tuning import BaseModel, FineTuning, resolve
 from p2pnet.training.jobs import terms_of

@@ -7,8 +7,8 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.jobs import begun
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.epoch_size import loaded_size
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.small_jobs import has_recipe
 from p2pnet.training.task_recipe import (
     MACHINE_ROWS,

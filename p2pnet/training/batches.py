@@ -13,7 +13,7 @@ from p2pnet.data.fitting import check_has_input
 from p2pnet.data.labels import normalize_name, quoted
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import output_name
-from p2pnet.graph.compiled import CompiledGraph, GraphPart
+from p2pnet.graph.compiled import CompiledGraph, Subgraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import LOSSY, Array, short_digest, through
 
@@ -21,7 +21,7 @@ PARTS_MAX = 256  # subgraphs in one step
 
 
 @dataclass(frozen=True, slots=True)
-class PartsBatch:
+class SubgraphBatches:
     """The batch of a step that trains single subgraphs.
 
     For each subgraph it has the inputs, then the gradients of the outputs, samples first.
@@ -130,21 +130,21 @@ def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
     return batching_of(graph).step_batch({**inputs_by_name(graph, x), TARGET: as_array(y)})
 
 
-def part_named(graph: CompiledGraph, name: str) -> GraphPart:
+def part_named(graph: CompiledGraph, name: str) -> Subgraph:
     """Returns a subgraph; raises UsageError if there is none of that name."""
     if name not in graph.parts:
         raise UsageError(f"network {graph.name} has no part {name!r}")
     return graph.parts[name]
 
 
-def validate_parts(graph: CompiledGraph, batches: Mapping[str, Sequence[Array]]) -> PartsBatch:
+def validate_parts(graph: CompiledGraph, batches: Mapping[str, Sequence[Array]]) -> SubgraphBatches:
     """Validates the batches of single subgraphs, whose sizes may differ. Raises UsageError."""
     found = {}
     for name, arrays in batches.items():
         found[name] = fitted_all(graph, part_named(graph, name).taken(backward=True), arrays)
     if not 1 <= len(found) <= PARTS_MAX:
         raise UsageError(f"a step trains 1 to {PARTS_MAX} parts, not {len(found)}")
-    return PartsBatch(found)
+    return SubgraphBatches(found)
 
 
 def digests(graph: CompiledGraph, content: StepBatch) -> dict[str, bytes]:

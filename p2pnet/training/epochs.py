@@ -16,8 +16,8 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.training.batches import joined
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.jobs import steps_in_epoch
 
 Batches = Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]]

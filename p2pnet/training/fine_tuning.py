@@ -33,7 +33,7 @@ from p2pnet.graph.packable import usual_max_length
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.jobs import DPO
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.jobs import terms_of
 from p2pnet.training.small_jobs import (
     AUTOMATIC,

@@ -107,7 +107,7 @@ async def feed_job(
 ) -> None:
     """Feeds one job until it is done or has failed permanently, and logs its end."""
     url = open_manifest(opened.manifest).state_url
-    record = opened.network_id, opened.name, key.peer_id, opened.vnodes, opened.epoch, url
+    record = opened.network_id, opened.name, key.peer_id, opened.vnodes, opened.term, url
     info = NetworkInfo(*record, manifest=opened.manifest)
     network = NetworkHandle(_NodeClient(session, key), info)
     backoff = Backoff(JOB_RETRY_S, JOB_RETRY_MAX_S)

@@ -20,7 +20,7 @@ from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.v1.orchestrator_pb2 import StatusReply
 from p2pnet.v1.pnode_pb2 import DescribeRequest
 
-ASKED_MAX = 16  # of an open swarm's hosts, the largest first
+ASKED_MAX = 16  # of a swarm's hosts, the largest first
 
 
 def job_memory_bytes(graph: CompiledGraph, job: JobBegin, tokens: int, *, aggregates: bool) -> int:
@@ -33,7 +33,7 @@ def job_memory_bytes(graph: CompiledGraph, job: JobBegin, tokens: int, *, aggreg
 async def check_job_fits(
     session: Session, status: StatusReply, graph: CompiledGraph, job: JobBegin, tokens: int
 ) -> None:
-    """Raises UsageError unless a trusted node, or any host of an open swarm, has room for a job.
+    """Raises UsageError unless a trusted node, or any host of a swarm, has room for a job.
 
     One that is offline or does not answer is assumed to have it, and so is any for a queued job,
     since the earlier one will free its memory. `tokens` is the length of its longest pack.

@@ -318,7 +318,7 @@ async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -
     untokenized = ""
     for listed_id in listed:
         other = await datasets.find(session, listed_id)
-        if other and (other.about.parts, other.about.columns) == (given.parts, given.columns):
+        if other and (other.about.shards, other.about.columns) == (given.shards, given.columns):
             return listed_id
         if other and holds_records(other.about):
             untokenized = other.about.name or listed_id

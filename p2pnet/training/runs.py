@@ -341,7 +341,7 @@ async def _job_digest(session: Session, terms: log_pb2.JobBegin, saved: str | No
     settings.dataset = settings.validation = ""
     for dataset_id in filter(None, (terms.dataset, terms.validation)):
         dataset, _ = await datasets.existing(session, dataset_id)
-        data += b"".join(dataset.about.parts) + b"\0"
+        data += b"".join(dataset.about.shards) + b"\0"
 
     def digest() -> str:
         return hashlib.sha256(settings.SerializeToString(deterministic=True) + data).hexdigest()

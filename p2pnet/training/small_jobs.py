@@ -17,8 +17,8 @@ from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.training.data.data_sources import TokenizedPart, TrainingData
 from p2pnet.training.data.repeated_data import JobData, data_by_recipe
+from p2pnet.training.data.training_data import TokenizedPart, TrainingData
 from p2pnet.training.recipe import (
     UNREPEATED_SAMPLES,
     DatasetSize,

@@ -1,6 +1,6 @@
 """Calls subgraphs of a network, and fetches the input gradients of training steps.
 
-A subgraph, called a "part" in the protocol, is a node or a group of nodes
+A subgraph is a node or a group of nodes
 (`p2pnet.graph.compiled`). Redirects to a new host are followed. After any other failure, the caller
 retries.
 """
@@ -143,7 +143,7 @@ class SubgraphCalls:
         part = self._graph.parts[name]
         arrays = fitted_all(self._graph, part.taken(backward=backward), tensors)
         heads, payload = encode_all(arrays)
-        request = vnode_pb2.PartRequest(
+        request = vnode_pb2.SubgraphRequest(
             network_id=self._network.network_id,
             part=name,
             backward=backward,
@@ -156,7 +156,7 @@ class SubgraphCalls:
     async def _ask(
         self,
         vnode: str,
-        request: vnode_pb2.PartRequest | vnode_pb2.GradientRequest,
+        request: vnode_pb2.SubgraphRequest | vnode_pb2.GradientRequest,
         payload: memoryview | None,
         wanted: Sequence[str],
         samples: int,
@@ -189,7 +189,7 @@ class SubgraphCalls:
             able = [row for row in rows if row.vnode == vnode and (failed or row.role != STANDBY)]
             if able:
                 row = min(able, key=lambda row: (row.peer_id == failed, row.role == STANDBY))
-                self._places[vnode] = (row.peer_id, row.epoch)
+                self._places[vnode] = (row.peer_id, row.term)
         if vnode not in self._places:
             raise TransientError(f"the DHT has no host for {vnode}", vnode)
         return self._places[vnode]
@@ -197,7 +197,7 @@ class SubgraphCalls:
     async def _send(
         self,
         vnode: str,
-        request: vnode_pb2.PartRequest | vnode_pb2.GradientRequest,
+        request: vnode_pb2.SubgraphRequest | vnode_pb2.GradientRequest,
         payload: memoryview | None,
     ) -> Answer:
         place = await self._place(vnode)
@@ -206,7 +206,7 @@ class SubgraphCalls:
             self._places[vnode] = new_place
 
         # Only the host that computed a step has its gradients.
-        follow = moved if isinstance(request, vnode_pb2.PartRequest) else None
+        follow = moved if isinstance(request, vnode_pb2.SubgraphRequest) else None
         timeout_s = hop_timeout_s(len(payload or b""), output_timeout_s(self._graph))
         try:
             return await send_to_vnode(

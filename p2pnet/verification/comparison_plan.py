@@ -42,7 +42,7 @@ def plan_comparisons(attempt: Attempt, pick: Callable[[Sequence[str]], str]) -> 
                 requests[pair] = CompareRequest(
                     repeats=assignment.repeats, host=host, stated=stated[host], answers=answers
                 )
-            requests[pair].parts.add(vnode=vnode, lanes=computed)
+            requests[pair].parts.add(vnode=vnode, shards=computed)
     return requests
 
 

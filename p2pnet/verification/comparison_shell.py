@@ -55,7 +55,7 @@ class Comparison:
         request, found = self.request, list[str]()
         for part in request.parts:
             sizes = request.answers, request.micro_batches
-            task = comparison.Task(request.step, part.vnode, tuple(part.lanes), *sizes)
+            task = comparison.Task(request.step, part.vnode, tuple(part.shards), *sizes)
             try:
                 given = await self._fetch(
                     task.vnode, comparison.input_names(self.runner.graph, task)
@@ -107,7 +107,7 @@ class Comparison:
         if here is not None and await self._is_stated(name, here):
             return here
         step = vnode_pb2.StepId(
-            network_id=of.network_id, epoch=of.epoch, step=of.step, attempt=of.repeats
+            network_id=of.network_id, term=of.term, step=of.step, attempt=of.repeats
         )
         request = vnode_pb2.StatedRequest(id=step, vnode=vnode, name=name)
         async with self._fetches:

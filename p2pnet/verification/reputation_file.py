@@ -11,13 +11,13 @@ from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import public_key_of
 from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, MalformedError, reraised
-from p2pnet.v1 import kept_pb2
+from p2pnet.v1 import stored_pb2
 from p2pnet.verification.reputation import CONTRADICTED_KEPT, HOSTS_MAX, Reputation
 
 logger = logging.getLogger(__name__)
 
 SAVE_EVERY_S = 30.0
-_FORMAT = MessageFormat(kept_pb2.KeptHosts, b"seen", version=1, bytes_max=8 << 20)
+_FORMAT = MessageFormat(stored_pb2.StoredReputations, b"seen", version=1, bytes_max=8 << 20)
 
 
 class SavedFile:
@@ -75,12 +75,12 @@ class PersistentReputation(Reputation):
     def _sealed(self) -> bytes:
         """Encodes the file. Faulty hosts come last, so that truncation keeps them."""
         hosts = dict.fromkeys((*self._contradicted, *self._valid, *self._faulty))
-        kept = kept_pb2.KeptHosts(
+        kept = stored_pb2.StoredReputations(
             hosts=(
-                kept_pb2.KeptHost(
+                stored_pb2.StoredReputation(
                     peer_id=host,
                     valid=self._valid.get(host, 0),
-                    has_lied=host in self._faulty,
+                    is_faulty=host in self._faulty,
                     contradicted=self._contradicted.get(host, ())[:CONTRADICTED_KEPT],
                 )
                 for host in hosts
@@ -88,7 +88,7 @@ class PersistentReputation(Reputation):
         )
         return _FORMAT.seal(kept)
 
-    def _load(self, kept: kept_pb2.KeptHosts) -> None:
+    def _load(self, kept: stored_pb2.StoredReputations) -> None:
         hosts = kept.hosts[-HOSTS_MAX:]
         with reraised(MalformedError, as_=LocalError):
             for host in hosts:
@@ -96,7 +96,7 @@ class PersistentReputation(Reputation):
         for host in hosts:
             if host.valid:
                 self._valid[host.peer_id] = host.valid
-            if host.has_lied:
+            if host.is_faulty:
                 self._faulty[host.peer_id] = None
             if host.contradicted:
                 self._contradicted[host.peer_id] = tuple(host.contradicted)

@@ -14,7 +14,7 @@ from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NOT_GRANTED, raise_refusal
-from p2pnet.v1.orchestrator_pb2 import KeptStandings, StandingsReply, StandingsRequest
+from p2pnet.v1.orchestrator_pb2 import StandingsReply, StandingsRequest, StoredStandings
 from p2pnet.verification.reputation_file import SavedFile
 from p2pnet.verification.standings import Standings
 
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 EXCHANGE_EVERY_S = 30.0  # and after every change
 EXCHANGE_TIMEOUT_S = 10.0
-_FORMAT = MessageFormat(KeptStandings, b"stnd", version=1, bytes_max=4 << 20)
+_FORMAT = MessageFormat(StoredStandings, b"stnd", version=1, bytes_max=4 << 20)
 
 
 class ReplicatedStandings:
@@ -88,7 +88,7 @@ class ReplicatedStandings:
 
     def _sealed(self) -> bytes:
         """The file's content; empty, so that no file is made, until there is a standing."""
-        kept = KeptStandings(community=self._community_id, entries=self.table.entries())
+        kept = StoredStandings(community=self._community_id, entries=self.table.entries())
         return _FORMAT.seal(kept) if kept.entries or self._file.written else b""
 
     def _follow_community(self) -> None:

@@ -105,7 +105,7 @@ class VerifiedSteps(StepVerifier):
             case Compare() as found:
                 network.emit("repeated", step=step, epoch=network.term, within_rounding=True)
                 self._to_compare = step, found
-                which = orchestrator_pb2.WhichBatch(epoch=network.term, step=step)
+                which = orchestrator_pb2.WhichBatch(term=network.term, step=step)
                 network.send_to_feeder(orchestrator_pb2.TrainEvent(which=which))
             case Unverifiable(without):
                 for host in without:
@@ -122,7 +122,7 @@ class VerifiedSteps(StepVerifier):
     def fed(self, fed: orchestrator_pb2.TrainFed) -> None:
         """Checks the hosts' stated inputs against the feeder's digests, then has them compared."""
         network, waiting = self._network, self._to_compare
-        if waiting is None or (fed.epoch, fed.step) != (network.term, waiting[0]):
+        if waiting is None or (fed.term, fed.step) != (network.term, waiting[0]):
             return
         if not network.ready:
             return
@@ -146,14 +146,14 @@ class VerifiedSteps(StepVerifier):
         timeout_s = self._timeout_scale.factor * (COMPARE_TIMEOUT_S + slow_s)
         self._compared_at = network.now
         for (verifier, _), request in found.requests.items():
-            request.network_id, request.epoch, request.step = network.network_id, network.term, step
+            request.network_id, request.term, request.step = network.network_id, network.term, step
             request.answers, request.micro_batches = answers or request.answers, packs
             network.out.append(m.CallHost(verifier, request, timeout_s))
 
     def compared(self, event: m.HostReplied | m.HostFailed) -> Approved | None:
         request: vnode_pb2.CompareRequest = event.call.request
         network, by, step = self._network, event.call.host, int(request.step)
-        if not network.ready or request.epoch != network.term:
+        if not network.ready or request.term != network.term:
             return None
         if isinstance(event, m.HostFailed):
             if network.now + REPLY_S >= self._compared_at + event.call.timeout_s:
@@ -187,7 +187,7 @@ class VerifiedSteps(StepVerifier):
 
         An honest host reports NaN when it receives it, and never sends it on.
         """
-        network, sender, step = self._network, report.trouble.host, int(report.id.step)
+        network, sender, step = self._network, report.failure.host, int(report.id.step)
         if sender not in network.current_hosts:
             self._invalid.setdefault(step, {})[host] = None
             if len(self._invalid[step]) > 1 or not any(others(network.assignment.left).values()):

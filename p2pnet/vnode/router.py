@@ -122,11 +122,11 @@ class HopRouter:
             until = self._swarm.now() + self._busy_limit_s(net, request)
             backoff = Backoff(_BUSY_PAUSE_S)
             while (refusal := await self._deliver(net, host, request, payload, None)) is not None:
-                if refusal.epoch > net.term:
+                if refusal.term > net.term:
                     raise TermEnded
                 means = meaning(refusal.code)
                 # A host that does not know our term yet will learn of it shortly.
-                early = means is Meaning.ELSEWHERE and refusal.epoch < net.term
+                early = means is Meaning.ELSEWHERE and refusal.term < net.term
                 if not (early or means is Meaning.AGAIN):
                     raise HopFailed(host, refusal.detail)
                 if self._swarm.now() >= until:
@@ -178,17 +178,17 @@ class HopRouter:
                 continue
             # A host whose lease has expired still owns its VNode until there is a newer term.
             expired = refusal.code == LEASE_EXPIRED
-            stays = (expired and refusal.epoch <= term) or getattr(request, "replica", 0) > 0
+            stays = (expired and refusal.term <= term) or getattr(request, "replica", 0) > 0
             if means is not Meaning.ELSEWHERE or stays:
                 raise HopFailed(destination, refusal.detail)  # the caller tries another replica
             tries += 1
             net.locations.pop(vnode, None)
             destination = ""
-            if refusal.epoch > term:
-                term = _follow(request, net, refusal.epoch)
+            if refusal.term > term:
+                term = _follow(request, net, refusal.term)
                 destination = refusal.host
             elif refusal.code == NOT_HOSTED:
-                if refusal.host and refusal.epoch == term:
+                if refusal.host and refusal.term == term:
                     destination = refusal.host
             else:
                 # The host's term is older than ours: it will learn ours shortly, or has no role in
@@ -214,11 +214,11 @@ class HopRouter:
             )
         except P2PNetError as error:
             raise HopFailed("", f"could not look up the host of {vnode}: {error}") from None
-        if found and found[0].epoch > max(term, net.term):
-            return str(found[0].host), int(found[0].epoch)
+        if found and found[0].term > max(term, net.term):
+            return str(found[0].host), int(found[0].term)
         for allocation in found:
             ours = allocation.claimant == net.claimant or term != net.term
-            if allocation.epoch == term and ours:
+            if allocation.term == term and ours:
                 logger.debug("found %s on %s in the DHT", vnode, short(allocation.host))
                 self._swarm.emit(
                     "located",
@@ -296,5 +296,5 @@ def _follow(request: Hop, net: HostedNetwork, term: int) -> int:
     if term > net.term:
         if not isinstance(request, vnode_pb2.ForwardRequest):
             raise TermEnded
-        request.epoch = term
+        request.term = term
     return term

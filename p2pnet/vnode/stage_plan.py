@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import cast
 
-from p2pnet.graph.compiled import CompiledGraph, GraphPart
+from p2pnet.graph.compiled import CompiledGraph, Subgraph
 from p2pnet.graph.draft import OFF
 from p2pnet.graph.packed import SOFT_CAP_KEY, extra_input
 from p2pnet.graph.stages import Stage, part_stage, sums_of
@@ -57,7 +57,7 @@ class StagePlanner:
         exact = (group for group in sums if not self._lossy(stage.gradients_out[group[0]].source))
         return self._plan(stage, tuple(exact))
 
-    def of_part(self, part: GraphPart) -> StagePlan:
+    def of_part(self, part: Subgraph) -> StagePlan:
         """Plans a subgraph that is trained alone."""
         return self._plan(part_stage(self._graph, part))
 

@@ -14,15 +14,15 @@ from collections.abc import Callable, Mapping
 import pytest
 from scale import parts
 
-from p2pnet.rounds.open_swarm.round import (
+from p2pnet.rounds.planning import sample_shares
+from p2pnet.rounds.swarm.round import (
     Effect,
     Event,
     Failed,
     OuterStepDone,
     Round,
 )
-from p2pnet.rounds.open_swarm.verification import RoundVerification
-from p2pnet.rounds.planning import sample_shares
+from p2pnet.rounds.swarm.verification import RoundVerification
 from p2pnet.sim.scenarios.diloco import SCENARIO
 
 FAULTY_HOSTS = {"liars": 0.1}
@@ -45,7 +45,7 @@ def test_r28_faulty_workers(seeds: range, figure: Callable[[str], None]) -> None
 
 
 def test_r28_mutant_that_verifies_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RoundVerification, "sample", lambda *unit: False)
+    monkeypatch.setattr(RoundVerification, "sample", lambda *report: False)
     failures = SCENARIO.play(100, 0, FAULTY_HOSTS).failures
     assert any("committed updates are wrong" in failure for failure in failures), failures
 
@@ -62,7 +62,7 @@ def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch
 
 
 def test_r28_mutant_that_waits_for_stragglers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pnet.rounds.open_swarm.round.STRAGGLER_PATIENCE", 1e6)
+    monkeypatch.setattr("p2pnet.rounds.swarm.round.STRAGGLER_PATIENCE", 1e6)
     failures = SCENARIO.play(100, 0).failures
     assert any("a round takes" in failure for failure in failures), failures
 

@@ -268,7 +268,7 @@ MUTANTS = {
         "first update counts",
         Trials,
         "reported",
-        lambda _, self, peer, unit: self._roster.trust.standings.grant(
+        lambda _, self, peer, report: self._roster.trust.standings.grant(
             peer, self._roster.trust.group_of(peer)
         ),
     ),
@@ -301,7 +301,7 @@ MUTANTS = {
         "voids a round",
         PendingRound,
         "fetch_ended",
-        lambda original, self, unit, found: original(self, unit, Inspected(held=True)),
+        lambda original, self, report, found: original(self, report, Inspected(held=True)),
         nodes=15,
         tactic=Tactic.WITHHOLD,
     ),

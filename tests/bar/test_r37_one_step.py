@@ -47,7 +47,7 @@ def rows_for(options, count, rng):
     return [{"prompt": f"{n}?"} | {key: key[0] + reply() for key in wanted} for n in range(count)]
 
 
-async def base_in(swarm, path):
+async def start_digest_in(swarm, path):
     swarm.found("a")
     config = write_model(path / "model") / "config.json"
     config.write_text(
@@ -76,20 +76,20 @@ class Recorder:
                 self.faults.append("late")
                 raise RefusedError("this peer has paused", code=DRAINING)
             await asyncio.sleep(assignment.samples)  # in virtual time
-            update, unit = await self._train(trainer, base, peer, assignment, progress)
+            update, report = await self._train(trainer, base, peer, assignment, progress)
             if is_volunteers and step and not self.faults and len(swarm.nodes) > 2:
                 self.faults.append("false")
-                unit.loss += 10
-            return update, unit
+                report.loss += 10
+            return update, report
 
         async def noted_publish(weights, base, previous=b"", outer=None):
             if outer is not None:
                 self.means[previous] = dict(outer.mean)
             return await publish(weights, base, previous, outer)
 
-        def noted_round(journal, step, units):
-            self.steps[step] = opened(units)
-            finished(journal, step, units)
+        def noted_round(journal, step, reports):
+            self.steps[step] = opened(reports)
+            finished(journal, step, reports)
 
         def noted_gradients(runner, step):
             self._gradients = held_gradients(runner, step)
@@ -101,10 +101,10 @@ class Recorder:
         monkeypatch.setattr(Journal, "round_finished", noted_round)
         monkeypatch.setattr(StageRunner, "held_gradients", noted_gradients)
 
-    async def gradients_of(self, units):
+    async def gradients_of(self, reports):
         """What the outer step has applied, and the clipped gradient of one machine's mean loss."""
-        base, mean = self.bases[units[0].base], self.means[units[0].base]
-        whole = replace(Assignment.of(ranges_of(positions_of(units)), 1, 1), is_gradient=True)
+        base, mean = self.bases[reports[0].start_digest], self.means[reports[0].start_digest]
+        whole = replace(Assignment.of(ranges_of(positions_of(reports)), 1, 1), is_gradient=True)
         await self._train(self._trainer, base, "one machine", whole, Progress())
         buckets = list(buckets_of(self._gradients))
         shared = np.concatenate([each.dequantize(mean.__getitem__) for each in buckets])
@@ -112,8 +112,10 @@ class Recorder:
         return shared, alone / max(1.0, np.linalg.norm(alone) / base.start.graph.clip_norm)
 
 
-def positions_of(units):
-    return sorted(at for unit in units for each in assignment_of(unit).positions for at in each)
+def positions_of(reports):
+    return sorted(
+        at for report in reports for each in assignment_of(report).positions for at in each
+    )
 
 
 def seeds(count, in_ci):
@@ -124,18 +126,20 @@ def seeds(count, in_ci):
 async def test_each_step_has_one_machines_gradient(tmp_path, monkeypatch, seed):
     options, names = OPTIONS[seed % 3], "abcdefgh"[: 2 + (seed + 3) % 7]
     async with FedSwarm(tmp_path / "swarm", names) as swarm:
-        adapter = await (await base_in(swarm, tmp_path)).adapter(2, lr=0.02, rounds=1)
+        adapter = await (await start_digest_in(swarm, tmp_path)).adapter(2, lr=0.02, rounds=1)
         recorder = Recorder(monkeypatch, swarm)
         rows = rows_for(options, BATCH * STEPS, random.Random(seed))
         await adapter.train(rows, batch_size=BATCH, **options)
 
         assert recorder.faults == ["false"] * (len(names) > 2) + ["late"]
-        trained = positions_of([unit for units in recorder.steps.values() for unit in units])
+        trained = positions_of(
+            [report for reports in recorder.steps.values() for report in reports]
+        )
         assert trained == list(range(BATCH * STEPS)), "samples are lost"
         norms = []
-        for units in recorder.steps.values():
-            shared, alone = await recorder.gradients_of(units)
-            norms.append(np.linalg.norm(alone) * (len(units) > 1))
+        for reports in recorder.steps.values():
+            shared, alone = await recorder.gradients_of(reports)
+            norms.append(np.linalg.norm(alone) * (len(reports) > 1))
             assert np.linalg.norm(shared - alone) <= INT8_ERROR * np.linalg.norm(alone), "differs"
         assert any(norms)
 
@@ -146,7 +150,7 @@ async def test_the_result_is_one_machines_within_the_spread_of_its_seeds(tmp_pat
     rows, losses = rows_for(options, 4 * BATCH, random.Random(0)), {}
     for names in ("a", "abcde"):
         async with FedSwarm(tmp_path / names / "swarm", names) as swarm:
-            base = await base_in(swarm, tmp_path / names)
+            base = await start_digest_in(swarm, tmp_path / names)
             for seed in range(3):
                 adapter = await base.adapter(2, lr=0.03, rounds=1, name=f"seed{seed}")
                 epochs = await adapter.train(rows, epochs=6, batch_size=BATCH, seed=seed, **options)

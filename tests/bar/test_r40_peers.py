@@ -193,7 +193,9 @@ class Caller(transfers.Transfers):
                     if name in METHODS:
                         data = b"".join(map(content_of, await self.call(to.node, name, request)))
                     else:
-                        payload = PAYLOAD if name.endswith(("forward", "train", "part")) else None
+                        payload = (
+                            PAYLOAD if name.endswith(("forward", "train", "subgraph")) else None
+                        )
                         contact = self.contacts[to.node]
                         reply, tensor = await hops.hop(contact, request, payload, timeout_s=HOP_S)
                         data = content_of(reply) + bytes(tensor or b"")
@@ -295,7 +297,7 @@ class Site:
         self._datasets = [each for each, _ in self._run(datasets.kept(self._session)).values()]
         trained, _ = self._run(datasets.existing(self._session, self._logs[-1].job.begin.dataset))
         for node in self.nodes:  # also a volunteer
-            assert (node.data_dir / "blobs" / trained.about.parts[0].hex()).exists()
+            assert (node.data_dir / "blobs" / trained.about.shards[0].hex()).exists()
 
     def _holder_of(self, link: str, number: int) -> Caller:
         """A member of the private swarm with this link."""
@@ -352,8 +354,8 @@ class Site:
         dataset = await datasets.sign(author.key, "offered", Samples(x, y), "")
         (shard,) = encode_shards(x, y, len(x))
         await author.put_shard(node, dataset.signed, shard, sha256(shard))
-        keep = data_pb2.KeepRequest(dataset=dataset.signed)
-        raise_refusal(*await author.call(node, "Data/Keep", keep))
+        keep = data_pb2.StoreDatasetRequest(dataset=dataset.signed)
+        raise_refusal(*await author.call(node, "Data/StoreDataset", keep))
 
     def _note_log(self, network: Any) -> None:
         self._run(self._session.commit(network.info))
@@ -361,7 +363,7 @@ class Site:
 
     def marks_received(self, roles: Sequence[str]) -> dict[str, dict[str, str]]:
         """Has these callers make all calls at once. By caller: its marks, each with such a call."""
-        record = self._run(self._session.members())[0].advert
+        record = self._run(self._session.members())[0].member_record
         asks = []
         for role, node, log in product(roles, self.nodes, self._logs):
             caller = self.callers[role]

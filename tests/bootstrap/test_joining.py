@@ -59,7 +59,7 @@ def record(vnode: str) -> common_pb2.Signed:
     )
     grant = claimant.sign(keys.MANIFEST, manifest.SerializeToString(deterministic=True))
     body = records_pb2.Allocation(
-        network_id=network_id_of(grant), vnode=vnode, host=host.peer_id, epoch=1,
+        network_id=network_id_of(grant), vnode=vnode, host=host.peer_id, term=1,
         claimant=claimant.peer_id, role="primary", lease_s=30, manifest=grant,
     )  # fmt: skip
     accepted = host.sign(keys.ACCEPTANCE, body.SerializeToString(deterministic=True))

@@ -12,7 +12,7 @@ from p2pnet.bootstrap import link as links
 from p2pnet.bootstrap.link import Link, choose_addrs, dnsaddr_of, parse_link, publishable_addrs
 from p2pnet.bootstrap.sources import read_all
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.v1.gossip_pb2 import Advert, Capabilities
+from p2pnet.v1.gossip_pb2 import Capabilities, MemberRecord
 
 ID = "0123456789abcdef" * 2
 A, B, C, D, E = (KeyPair.from_seed(bytes([n]) * 32).peer_id for n in range(5))
@@ -135,12 +135,12 @@ def test_links_of_two_communities_are_refused() -> None:
         read_all([str(LINK), str(Link("f" * 32))]).link()
 
 
-def member(peer_id: str, *hosts: str, relays: tuple[str, ...] = ()) -> Advert:
+def member(peer_id: str, *hosts: str, relays: tuple[str, ...] = ()) -> MemberRecord:
     addrs = [f"/ip{6 if ':' in host else 4}/{host}/tcp/1" for host in hosts]
-    return Advert(peer_id=peer_id, addrs=addrs, capabilities=Capabilities(relays=relays))
+    return MemberRecord(peer_id=peer_id, addrs=addrs, capabilities=Capabilities(relays=relays))
 
 
-def chosen(*members: Advert) -> tuple[str, list[str]]:
+def chosen(*members: MemberRecord) -> tuple[str, list[str]]:
     """The scope and hosts of a link that B makes while A is trusted. Nothing is dialled."""
     link = parse_link(str(Link(ID, choose_addrs(members, [A], B))))
     return link.scope, [addr.split("/")[2] for addr in link.addrs]
@@ -178,4 +178,4 @@ def test_narrow_scopes_are_reported() -> None:
 
 def test_a_member_cannot_put_other_text_into_a_link() -> None:
     addrs = ["/dnsaddr/example.org", "/dns4/$(id)/tcp/1", "/ip4/1.0.0.3/udp/1/quic-v1", ""]
-    assert chosen(Advert(peer_id=C, addrs=addrs), member(A, "10.0.0.1"))[1] == ["10.0.0.1"]
+    assert chosen(MemberRecord(peer_id=C, addrs=addrs), member(A, "10.0.0.1"))[1] == ["10.0.0.1"]

@@ -94,7 +94,7 @@ Make = Callable[[World, str], Message]  # builds the request that a caller would
 
 
 def about(world: World, **more: Any) -> dict[str, Any]:
-    return {"network_id": world.network_id, "epoch": 1, **more}
+    return {"network_id": world.network_id, "term": 1, **more}
 
 
 def claimed(world: World, by: str) -> common_pb2.Signed:
@@ -110,7 +110,7 @@ def allocate(world: World, by: str) -> Message:
     history = world.history
     assert history.genesis is not None
     return pnode_pb2.AllocateRequest(
-        network_id=world.network_id, epoch=2, vnodes=["fc1"], claim=claimed(world, by), lease_s=9,
+        network_id=world.network_id, term=2, vnodes=["fc1"], claim=claimed(world, by), lease_s=9,
         manifest=history.manifest, graph=history.genesis.graph,
     )  # fmt: skip
 
@@ -149,7 +149,7 @@ def report(world: World, by: str) -> Message:
     return orchestrator_pb2.ReportRequest(
         id=vnode_pb2.StepId(**about(world, step=STEPS + 1)),
         vnode="fc1",
-        held=orchestrator_pb2.Held(loss=1.0, samples=1),
+        held=orchestrator_pb2.GradientsHeld(loss=1.0, samples=1),
     )
 
 
@@ -173,14 +173,14 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
         orchestrator_pb2.LeavingReply,
     ),
     "PNode/Allocate": (("a",), allocate, pnode_pb2.AllocateReply),
-    "Keeper/Prepare": (
+    "LogReplica/Prepare": (
         ("a",),
         lambda w, by: log_pb2.PrepareRequest(
             network_id=w.network_id, slot=w.history.next_slot, ballot=log_pb2.Ballot(round=9)
         ),
         log_pb2.PrepareReply,
     ),
-    "Keeper/Accept": (("a",), propose, log_pb2.AcceptReply),
+    "LogReplica/Accept": (("a",), propose, log_pb2.AcceptReply),
     "PNode/Heartbeat": (
         ("a",), lambda w, by: pnode_pb2.HeartbeatRequest(**about(w), lease_s=1),
         pnode_pb2.HeartbeatReply,
@@ -191,8 +191,8 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
     "PNode/Round": (
         ("a",),
         lambda w, by: pnode_pb2.RoundRequest(
-            manifest=w.history.manifest, keepers=w.history.log_replicas, after_step=STEPS, steps=1,
-            samples=1,
+            manifest=w.history.manifest, log_replicas=w.history.log_replicas, after_step=STEPS,
+            steps=1, samples=1,
         ),
         pnode_pb2.RoundReply,
     ),
@@ -243,9 +243,9 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
     "PNode/HeldRelease": (
         (), lambda w, by: pnode_pb2.HeldReleaseRequest(), pnode_pb2.HeldReleaseReply
     ),
-    "Orchestrator/Sight": (
-        (), lambda w, by: orchestrator_pb2.SightRequest(challenge=bytes(16)),
-        orchestrator_pb2.SightReply,
+    "Orchestrator/ObserveAddress": (
+        (), lambda w, by: orchestrator_pb2.ObserveAddressRequest(challenge=bytes(16)),
+        orchestrator_pb2.ObserveAddressReply,
     ),
     "Seats/Invitations": ((), lambda w, by: InvitationsRequest(), InvitationsReply),
     "Seats/ClaimSeat": ((), lambda w, by: ClaimSeatRequest(), ClaimSeatReply),

@@ -28,7 +28,7 @@ from p2pnet.log.governed import governed
 from p2pnet.records import credentials
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, open_manifest
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.vnode.hosting.tenancy_shell import why_untrusted_hosts
 from p2pnet.vnode.state import PARAM, encode_state
 
@@ -68,7 +68,7 @@ async def ready(session: MemorySession, network: NetworkInfo, after_term: int = 
     async with asyncio.timeout(600):
         while True:
             status = await session.status(network)
-            if status.state == "ready" and status.epoch > after_term:
+            if status.state == "ready" and status.term > after_term:
                 return status
             await asyncio.sleep(1)
 
@@ -78,7 +78,11 @@ async def peers_in_log(swarm: MemorySwarm, network: NetworkInfo) -> set[str]:
     found: set[str] = set()
     for entry in map(parse_entry, (await swarm.log_of(network.network_id)).entries):
         refs = (*entry.claim.genesis.states.values(), *entry.commit.states.values())
-        found |= {*entry.keepers, *entry.claim.hosts, *(p for ref in refs for p in ref.holders)}
+        found |= {
+            *entry.log_replicas,
+            *entry.claim.hosts,
+            *(p for ref in refs for p in ref.holders),
+        }
     return set(swarm.names(sorted(found)))
 
 
@@ -93,7 +97,7 @@ async def test_network_lives_on_the_trusted_nodes(tmp_path: Path, trusted: str) 
         network = await with_weights(session)
         manifest, community = open_manifest(network.manifest), swarm.community
         assert manifest.community == community.community_id
-        assert tuple(manifest.orchestrators) == tuple(manifest.keepers) == community.trusted
+        assert tuple(manifest.orchestrators) == tuple(manifest.log_replicas) == community.trusted
         states = await session.snapshot(network)
         assert {len(ref.holders) for ref in states.values()} == {min(len(trusted), 5)}
         assert await peers_in_log(swarm, network) == set(trusted)
@@ -122,7 +126,7 @@ async def test_any_two_of_five_trusted_nodes_may_fail(tmp_path: Path) -> None:
         for _ in range(2):
             status = await session.status(network)
             swarm.kill(status.orchestrator)
-            await ready(session, network, status.epoch)
+            await ready(session, network, status.term)
             await asyncio.sleep(120)  # long enough for other networks to replace a log replica
         history = await swarm.log_of(network.network_id)
         assert history.log_replicas == swarm.community.trusted
@@ -263,7 +267,7 @@ async def test_hosts_free_an_ended_network_without_its_orchestrator(tmp_path: Pa
 
 class Outsider(MemorySession):
     def joined(self) -> Policy:
-        return OPEN_SWARM
+        return SWARM_POLICY
 
 
 async def test_outsider_neither_takes_nor_shadows_a_name(tmp_path: Path) -> None:

@@ -192,7 +192,7 @@ async def test_terms_are_in_the_manifest_and_enforced(tmp_path: Path) -> None:
         status = await session.status(network)
         assert len({location.host for location in status.locations}) <= 2
         manifest = open_manifest(submissions(swarm)[0].request.manifest)
-        assert len(manifest.keepers) == 5
+        assert len(manifest.log_replicas) == 5
         with pytest.raises(UsageError, match="not in the list of allowed ones"):
             await submission.submit(
                 session, small_graph(name="second"), OWNER, {}, swarm["a"].peer_id, terms
@@ -206,12 +206,12 @@ async def test_manifest_names_the_store(tmp_path: Path) -> None:
         network = await submit(session, swarm["a"].peer_id)
         manifest = open_manifest(submissions(swarm)[0].request.manifest)
         assert manifest.state_url == url
-        assert not manifest.keepers
+        assert not manifest.log_replicas
         assert (await train(session, network, 3)).digest == plain(3)[0]
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-@pytest.mark.parametrize("method", ["Orchestrator/Submit", "PNode/Allocate", "Keeper/Accept"])
+@pytest.mark.parametrize("method", ["Orchestrator/Submit", "PNode/Allocate", "LogReplica/Accept"])
 @pytest.mark.more
 async def test_orchestrator_failure_during_submission_leaves_one_network(
     tmp_path: Path, method: str, when: str

@@ -56,7 +56,10 @@ NEVER_SUCCEED = {
     "Orchestrator/Standings",
     "Orchestrator/Unload",
     "VNode/Compare",
-    *(f"{HOPS}:{kind}" for kind in ("follow", "stated", "gradient", "parts", "part", "collect")),
+    *(
+        f"{HOPS}:{kind}"
+        for kind in ["follow", "stated", "gradient", "subgraphs", "subgraph", "collect"]
+    ),
 }
 
 
@@ -144,7 +147,7 @@ async def all_calls(swarm):
         if (sent.source, sent.to) == (X.peer_id, V.peer_id)
     }
     allocate, manifest = sent["PNode/Allocate"], hosted.manifest
-    about = {"network_id": hosted.network_id, "epoch": 1}
+    about = {"network_id": hosted.network_id, "term": 1}
     step = vnode_pb2.StepId(**about, step=STEPS + 1)
 
     blob, shard, state = (word * 1000 for word in (b"blob", b"shard", b"state"))
@@ -154,7 +157,7 @@ async def all_calls(swarm):
     dataset = sign_dataset(
         X,
         records_pb2.Dataset(
-            samples=1, part_samples=1, parts=[sha256(shard)], size_bytes=len(shard),
+            samples=1, shard_samples=1, shards=[sha256(shard)], size_bytes=len(shard),
             columns=[records_pb2.Column(dtype="uint8")] * 2,
         ),
     )  # fmt: skip
@@ -181,13 +184,14 @@ async def all_calls(swarm):
             dataset=dataset.signed,
             chunk=vnode_pb2.BlobChunk(digest=sha256(shard), size_bytes=len(shard), data=shard),
         ),
-        "Data/Keep": data_pb2.KeepRequest(dataset=dataset.signed, holders=[X.peer_id]),
+        "Data/StoreDataset": data_pb2.StoreDatasetRequest(dataset=dataset.signed,
+        holders=[X.peer_id]),
         "Data/Drop": data_pb2.DropDatasetRequest(drop=sign_drop(X, dataset.dataset_id)),
-        "Data/KeepStates": data_pb2.KeepStatesRequest(network_id="b" * 32, states=[ref]),
-        "Keeper/Prepare": log_pb2.PrepareRequest(**slot, manifest=logged),
-        "Keeper/Accept": log_pb2.AcceptRequest(**slot, entry=claim),
-        "Keeper/Learn": sent["Keeper/Learn"],
-        "PNode/Register": pnode_pb2.RegisterRequest(advert=swarm["x"].member_record()),
+        "Data/StoreStates": data_pb2.StoreStatesRequest(network_id="b" * 32, states=[ref]),
+        "LogReplica/Prepare": log_pb2.PrepareRequest(**slot, manifest=logged),
+        "LogReplica/Accept": log_pb2.AcceptRequest(**slot, entry=claim),
+        "LogReplica/Learn": sent["LogReplica/Learn"],
+        "PNode/Register": pnode_pb2.RegisterRequest(member_record=swarm["x"].member_record()),
         "PNode/Ready": pnode_pb2.ReadyRequest(
             network_id=hosted.network_id, manifest=manifest, graph=allocate.graph, vnodes=["fc1"],
             states={"fc1": ref},
@@ -282,7 +286,7 @@ async def test_nobody_can_have_a_governors_private_network_hosted(tmp_path, trus
         "PNode/Serve": pnode_pb2.ServeRequest(manifest=manifest, lease_s=60),
     }
     assert set(calls) == {name for name, rule in CALLS.items() if rule.has_manifest}
-    calls["Keeper/Prepare"] = log_pb2.PrepareRequest(
+    calls["LogReplica/Prepare"] = log_pb2.PrepareRequest(
         network_id=network_id_of(manifest), slot=1, manifest=manifest
     )
     async with new_swarm(tmp_path) as swarm:
@@ -325,8 +329,8 @@ async def test_an_ended_network_can_be_read_but_not_written(tmp_path, change):
         swarm.adopt(amended(community, OWNER, **change))
         ballot.round += 1
         for name, request in {
-            "Keeper/Prepare": log_pb2.PrepareRequest(**slot),
-            "Keeper/Accept": log_pb2.AcceptRequest(**slot, entry=entries[-1]),
+            "LogReplica/Prepare": log_pb2.PrepareRequest(**slot),
+            "LogReplica/Accept": log_pb2.AcceptRequest(**slot, entry=entries[-1]),
         }.items():
             assert "charter migrate" in (await call(swarm, name, request, by="t")).why
         await asyncio.sleep(SETTLE_S)

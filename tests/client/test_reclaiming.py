@@ -176,7 +176,7 @@ async def test_nothing_is_deleted_while_an_open_log_cannot_be_read(tmp_path: Pat
         await ownership.cancel(session, base, OWNER)
 
         def disconnect(call: PendingCall) -> None:
-            if call.method == "Keeper/ReadLog" and derived.network_id in str(call.request):
+            if call.method == "LogReplica/ReadLog" and derived.network_id in str(call.request):
                 raise UnreachableError("the connection broke")
 
         swarm.before.append(disconnect)

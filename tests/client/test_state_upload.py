@@ -91,7 +91,7 @@ class Members(Session):
             raise RefusedError(FULL, code=common_pb2.REFUSAL_CODE_NO_MEMORY)
 
     async def upload(self, *vnodes: str) -> list[list[str]]:
-        hosting = [gossip_pb2.Advert(peer_id=name) for name in self.names]
+        hosting = [gossip_pb2.MemberRecord(peer_id=name) for name in self.names]
         states = dict.fromkeys(vnodes, b"data")
         refs = await submission._store_states(self, SIGNED, states, hosting, "", guarded=False)
         return [list(refs[vnode].holders) for vnode in vnodes]

@@ -88,10 +88,10 @@ async def test_stranger_cannot_read_a_layer_by_choosing_its_input(tmp_path: Path
         network_id = (await user_of(swarm, "a").submit(SMALL)).info.network_id
         head, payload = encode(batch(1)[0])
         to_last_layer = vnode_pb2.ForwardRequest(
-            network_id=network_id, epoch=1, request_id=bytes(16), vnode="out", source="skip",
+            network_id=network_id, term=1, request_id=bytes(16), vnode="out", source="skip",
             tensor=head, collect=True,
         )  # fmt: skip
-        part = vnode_pb2.PartRequest(network_id=network_id, epoch=1, part="fc1", tensors=[head])
+        part = vnode_pb2.SubgraphRequest(network_id=network_id, term=1, part="fc1", tensors=[head])
         assert (await swarm.ask_hop("a", to_last_layer, payload))[0].refusal.code == NOT_GRANTED
         assert (await swarm.ask_hop("a", part, payload))[0].refusal.code == NO_ACCESS
 
@@ -106,7 +106,7 @@ async def test_stranger_cannot_have_a_permitted_node_store_a_state_openly(tmp_pa
         await orchestrator.run(orchestrator.blobs.discard(mine.info.network_id))
         network_id = mine.info.network_id
         assert not await eve.session.has_blob(orchestrator.peer_id, ref, network_id=network_id)
-        await swarm.ask("h", data_pb2.KeepStatesRequest(network_id=network_id, states=[ref]))
+        await swarm.ask("h", data_pb2.StoreStatesRequest(network_id=network_id, states=[ref]))
         await asyncio.sleep(5)
         with pytest.raises(RefusedError, match="only the owner of small may have its weights"):
             await eve.session.fetch(ref, "")

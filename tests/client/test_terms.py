@@ -48,7 +48,7 @@ def test_default_terms_have_no_restrictions() -> None:
     signed = manifest(Terms(), log_replicas=first_log_replicas("small", PEERS))
     opened = open_manifest(signed)
     assert opened.any_orchestrator
-    assert len(opened.keepers) == 9
+    assert len(opened.log_replicas) == 9
     assert not opened.state_url
     assert not opened.HasField("limits")
     assert all(grants(opened, peer) for peer in PEERS)
@@ -66,7 +66,7 @@ def test_terms_are_signed_in_the_manifest() -> None:
 def test_network_in_a_store_has_no_log_replicas() -> None:
     signed = manifest(Terms(), log_replicas=tuple(PEERS[:3]), state_url="file:///srv/state")
     opened = open_manifest(signed)
-    assert not opened.keepers
+    assert not opened.log_replicas
     assert opened.state_url == "file:///srv/state"
     assert network_id_of(signed) != network_id_of(manifest(Terms(), log_replicas=tuple(PEERS[:3])))
 

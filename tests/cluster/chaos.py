@@ -231,7 +231,7 @@ class ChaosRun:
                 f"for a step after it: {pause_s:.1f} s"
             )
         for claim in claims:
-            yield f"  epoch {claim.epoch} by {short(claim.orchestrator)}: {claim.reason}"
+            yield f"  epoch {claim.term} by {short(claim.orchestrator)}: {claim.reason}"
 
 
 def _moved(before: log_pb2.Claim, after: log_pb2.Claim) -> int:

@@ -14,7 +14,7 @@ from p2pnet.community.charters.charter_text import terms_text
 from p2pnet.errors import UsageError
 from p2pnet.records.charter import Changes, shown
 from p2pnet.records.member_keys import sign_node
-from p2pnet.v1.gossip_pb2 import Advert, Capabilities
+from p2pnet.v1.gossip_pb2 import Capabilities, MemberRecord
 from p2pnet.v1.records_pb2 import ServiceManifest
 
 A, B, C, D = (keypair_of(name).peer_id for name in "abcd")
@@ -22,12 +22,12 @@ USER = keypair_of("user")
 CLUB = new_community([A, B], names={A: "attic", B: "barn"})
 
 
-def member(peer_id: str, name: str, **capabilities: Any) -> Advert:
+def member(peer_id: str, name: str, **capabilities: Any) -> MemberRecord:
     given = {"community": CLUB.community_id, "hosting": True} | capabilities
-    return Advert(peer_id=peer_id, capabilities=Capabilities(name=name, **given))
+    return MemberRecord(peer_id=peer_id, capabilities=Capabilities(name=name, **given))
 
 
-def changes(*members: Advert, **wanted: list[str]) -> Changes:
+def changes(*members: MemberRecord, **wanted: list[str]) -> Changes:
     """Of the trusted nodes, only A is still known."""
     members = (member(A, "attic"), *members)
     directory = Directory(CLUB, members, [each.peer_id for each in members])

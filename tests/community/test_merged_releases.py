@@ -22,7 +22,7 @@ from p2pnet.language.export.lora_merge import _Update
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
-def base_of(adapter: Path) -> Any:
+def start_digest_of(adapter: Path) -> Any:
     return json.loads((adapter / "adapter_config.json").read_text())["base_model_name_or_path"]
 
 
@@ -137,7 +137,10 @@ async def test_a_second_generation_trains_on_the_first(model: Path, tmp_path: Pa
         second = await merged.adapter(2)
         await second.train((TOKENS[:8], TOKENS[:8]))
         await second.export(tmp_path / "second")
-        assert (base_of(tmp_path / "first"), base_of(tmp_path / "second")) == ("tiny", "lm2")
+        assert (start_digest_of(tmp_path / "first"), start_digest_of(tmp_path / "second")) == (
+            "tiny",
+            "lm2",
+        )
 
 
 async def test_a_fully_trained_network_is_frozen(tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ async def test_the_current_release_gives_way_only_when_idle_and_returns(
     async with founded(tmp_path, model) as club:
         await release(club, "first")
         current = await club.bob.network("club")
-        term = (await current.status()).epoch
+        term = (await current.status()).term
         with pytest.raises(RemoteError, match="another model has its memory"):
             await ask(club, "lm")  # only governors displace the current release
 
@@ -123,7 +123,7 @@ async def test_the_current_release_gives_way_only_when_idle_and_returns(
             await train(club, "second")
         assert not chatting.done()
         await cancel_all([chatting])
-        assert (await current.status()).epoch == term
+        assert (await current.status()).term == term
 
         unused = await club.network.adapter(2, rounds=2, name="third")
         assert await hosted(club) == {"third"}

@@ -89,18 +89,18 @@ async def test_superseded_networks_take_only_disk_until_they_are_used(tmp_path: 
         about = {getattr(call.request, "network_id", "") for call in club.swarm.sent_calls}
         assert (await club.bob.network("w4")).info.network_id in about
         assert first.info.network_id not in about
-        assert (await first.status()).epoch == status.epoch
+        assert (await first.status()).term == status.term
 
         await club.kill(club.swarm.nodes[status.orchestrator].name)
         for row in listed[:3]:
             assert await loss(club, f"club@v{row['number']}") == pytest.approx(row["score"]["loss"])
         x = data()[0][:2]
         wanted = await first(x)
-        term = (await first.status()).epoch
+        term = (await first.status()).term
         for _ in range(3):  # use keeps it loaded
             await asyncio.sleep(USED_S / 2)
             await first(x)
-        assert ((await first.status()).epoch, await hosted(club)) == (term, needed | {"w1-7"})
+        assert ((await first.status()).term, await hosted(club)) == (term, needed | {"w1-7"})
         await asyncio.sleep(UNUSED_S)
         assert await hosted(club) == needed
         np.testing.assert_array_equal(await first(x), wanted)
@@ -142,7 +142,7 @@ async def test_a_refused_statement_does_not_load_a_stored_network(tmp_path: Path
                 await send(request)
         await send(pb.AccessRequest(terms=before.access))
         after = await network.status()
-        assert (after.state, after.epoch) == ("stored", before.epoch)
+        assert (after.state, after.term) == ("stored", before.term)
 
 
 @pytest.mark.more

@@ -32,7 +32,7 @@ from p2pnet.dashboard.governing.actions import Train
 from p2pnet.data.token_samples import samples_of
 from p2pnet.log.jobs import begun
 from p2pnet.training.adapter_plan import plan_adapter
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.fine_tuning import FineTuning
 from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat
@@ -64,7 +64,7 @@ async def stopped_job(client: AsyncClient, name: str) -> tuple[Any, ...]:
     await network.stop_job()
     terms = begun((await network.status()).job.begin)
     stored = (terms.dataset, terms.rehearsal.dataset)
-    shards = [list((await datasets.find(client.session, each)).about.parts) for each in stored]
+    shards = [list((await datasets.find(client.session, each)).about.shards) for each in stored]
     terms.dataset = terms.rehearsal.dataset = ""
     terms.ClearField("descriptors")
     return terms, shards, json.loads((await network.graph()).to_json()) | {"name": ""}

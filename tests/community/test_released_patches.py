@@ -23,7 +23,7 @@ from p2pnet.graph.compiler import JSON_BYTES_MAX
 from p2pnet.language.export import frozen_network
 from p2pnet.language.export.lora_merge import apply_patch
 from p2pnet.storage import transfers
-from p2pnet.v1.kept_pb2 import KeptMerge
+from p2pnet.v1.stored_pb2 import MergePatch
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -90,11 +90,11 @@ async def test_a_release_of_an_int4_base_costs_its_adapter(
 
 def check_damaged_patches(base: bytes, patch: bytes) -> None:
     """They give another state, or MalformedError."""
-    kept, rng = KeptMerge.FromString(patch), random.Random(0)
+    kept, rng = MergePatch.FromString(patch), random.Random(0)
     for wrong in (
-        KeptMerge(graph=zlib.compress(bytes(2 * JSON_BYTES_MAX))),
-        KeptMerge(graph=kept.graph, vnode="unknown"),
-        KeptMerge(graph=kept.graph, vnode=kept.vnode, adapter=base),
+        MergePatch(graph=zlib.compress(bytes(2 * JSON_BYTES_MAX))),
+        MergePatch(graph=kept.graph, vnode="unknown"),
+        MergePatch(graph=kept.graph, vnode=kept.vnode, adapter=base),
     ):
         with pytest.raises(MalformedError):
             apply_patch(base, wrong.SerializeToString())

@@ -214,7 +214,7 @@ async def test_a_manifest_neither_restarts_nor_revives_its_network(tmp_path: Pat
         for name in "abc":
             await swarm.ask(name, again)
         status = await network.status()
-        assert (status.epoch, status.committed_step) == (1, 0)
+        assert (status.term, status.committed_step) == (1, 0)
         await network.cancel()
         for name in "abc":
             assert (await swarm.ask(name, again)).HasField("refusal")
@@ -343,7 +343,7 @@ def test_a_revoked_invitation_stays_revoked() -> None:
 
 @replays(keys.STEP)
 def test_an_attestation_is_for_one_host_term_and_step() -> None:
-    body = orchestrator_pb2.StepStatement(network_id=given.NETWORK, epoch=1, step=5)
+    body = orchestrator_pb2.StepStatement(network_id=given.NETWORK, term=1, step=5)
     signed, meant = A.sign(keys.STEP, body.SerializeToString()), (A.peer_id, given.NETWORK, 1, 5)
     open_statement(signed, *meant)
     for index, other in enumerate((B.peer_id, OTHER_NETWORK, 2, 6)):
@@ -353,7 +353,9 @@ def test_an_attestation_is_for_one_host_term_and_step() -> None:
 
 @replays(keys.ROUND_UPDATE)
 def test_an_update_is_for_one_round_and_cannot_verify_itself() -> None:
-    body = pnode_pb2.Unit(network_id=given.NETWORK, base=b"round", steps=1, samples=1)
+    body = pnode_pb2.UpdateReport(
+        network_id=given.NETWORK, start_digest=b"round", steps=1, samples=1
+    )
     body.update.digest = bytes(32)
     signed = A.sign(keys.ROUND_UPDATE, body.SerializeToString())
     assert open_update(signed, given.NETWORK, [b"round"])[0] == A.peer_id
@@ -520,7 +522,7 @@ async def test_a_stranger_cannot_bring_in_a_governors_dataset_from_elsewhere(
         swarm["b"].joined = theirs
         with pytest.raises(P2PNetError):
             await datasets.upload(stranger, elsewhere, Samples(*data()))
-        request = data_pb2.KeepRequest(dataset=elsewhere.signed)
+        request = data_pb2.StoreDatasetRequest(dataset=elsewhere.signed)
         assert (await swarm.ask("a", request, by="b")).HasField("refusal")
         assert await datasets.find(owner, "facts") is None
 

@@ -21,7 +21,7 @@ from p2pnet.log.jobs import begun
 from p2pnet.training import recipe, task_recipe
 from p2pnet.training.adapter_plan import plan_adapter
 from p2pnet.training.audit import audit
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.fine_tuning import FineTuning
 from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat

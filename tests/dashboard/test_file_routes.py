@@ -14,7 +14,7 @@ from dashboard_server import bearer, on_asyncio, served
 from p2pnet.dashboard.governing import spreadsheets
 from p2pnet.dashboard.governing.files import FOLDER_KEPT_S, TemporaryFolders
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.records.policy import OPEN_SWARM
+from p2pnet.records.policy import SWARM_POLICY
 
 TABLE = b"E-mail,Asked,Reply\neve@example.org,Where?,Here.\njoe@example.org,When?,\n"
 
@@ -58,7 +58,7 @@ async def test_a_preview_reads_only_its_upload_and_shares_nothing(
     tmp_path, temporary, monkeypatch
 ) -> None:
     async with served(tmp_path, monkeypatch) as (http, client, token):
-        client.session.policy = lambda: asyncio.sleep(0, OPEN_SWARM)
+        client.session.policy = lambda: asyncio.sleep(0, SWARM_POLICY)
 
         async def post(path: str, **body):
             reply = await http.post(f"/governing/{path}", headers=bearer(token), **body)

@@ -29,7 +29,7 @@ def record_named(name: str) -> MemberRecord:
 def test_the_name_is_shown_in_members_top_and_events() -> None:
     record = record_named(NAME)
     assert record.capabilities.name == NAME
-    row = member_json(control_pb2.MemberRow(state="alive", advert=record.signed))
+    row = member_json(control_pb2.MemberRow(state="alive", member_record=record.signed))
     assert f"{KEY.peer_id}  {NAME}  alive" in list(_members_text([row]))[1]
     view = {"members": members_of([row], me="another")}
     assert swarm.members(view)[0].startswith(f"{LABEL} alive")

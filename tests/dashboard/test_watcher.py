@@ -139,12 +139,14 @@ class LargeSwarm:
         )  # fmt: skip
         capabilities = gossip_pb2.Capabilities(cpus=2, memory_bytes=1 << 30, vnodes=3)
         member_records = [
-            gossip_pb2.Advert(peer_id=peer_id, capabilities=capabilities) for peer_id in self.hosts
+            gossip_pb2.MemberRecord(peer_id=peer_id, capabilities=capabilities)
+            for peer_id in self.hosts
         ]
         self.members = control_pb2.MembersReply(
             members=[
                 control_pb2.MemberRow(
-                    state="alive", advert=common_pb2.Signed(payload=record.SerializeToString())
+                    state="alive",
+                    member_record=common_pb2.Signed(payload=record.SerializeToString()),
                 )
                 for record in member_records
             ]

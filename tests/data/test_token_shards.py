@@ -20,7 +20,7 @@ OWNER = KeyPair.from_seed(bytes(32))
 
 def stored(samples):
     about = sign_dataset(OWNER, token_shards.describe(samples)).about
-    return about, list(encode_shards(samples, len(about.parts)))
+    return about, list(encode_shards(samples, len(about.shards)))
 
 
 def fetched(about, shards, numbers):

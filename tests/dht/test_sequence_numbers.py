@@ -36,8 +36,8 @@ TTL_S = 120
 _ABOUT = records_pb2.Dataset(
     name="mine",
     samples=4,
-    part_samples=4,
-    parts=[sha256(b"x")],
+    shard_samples=4,
+    shards=[sha256(b"x")],
     size_bytes=1,
     columns=[records_pb2.Column(dtype="float32", shape=(2,)), records_pb2.Column(dtype="int64")],
     created_at_ms=WALL_MS,

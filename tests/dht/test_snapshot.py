@@ -27,7 +27,7 @@ from p2pnet.records.keyspace import peer_position, vnode_key
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import REPLAY_MS, OpenRecord
 from p2pnet.records.validators import open_record
-from p2pnet.v1 import kept_pb2 as pb
+from p2pnet.v1 import stored_pb2 as pb
 
 OWN = peer_position(keypair(0).peer_id)
 NETWORK_ID = network_id_of(manifest())
@@ -52,9 +52,9 @@ def read(data: bytes, wall_ms: int = WALL_MS, **limits: int) -> list[StoreSnapsh
     return list(parse(data, lambda: wall_ms, open_record, **limits))
 
 
-def changed(change: Callable[[pb.KeptStore], object]) -> bytes:
+def changed(change: Callable[[pb.StoredDht], object]) -> bytes:
     """A file that was modified and given a valid checksum again."""
-    kept = pb.KeptStore.FromString(unseal(snapshot.STORE_FILE.kind, 1, serialise(HELD, WALL_MS)))
+    kept = pb.StoredDht.FromString(unseal(snapshot.STORE_FILE.kind, 1, serialise(HELD, WALL_MS)))
     change(kept)
     return seal(snapshot.STORE_FILE.kind, 1, kept.SerializeToString())
 
@@ -130,34 +130,34 @@ def test_data_beyond_the_store_limits_is_dropped(monkeypatch: pytest.MonkeyPatch
         read(data)
 
 
-def forged(kept: pb.KeptStore) -> None:
+def forged(kept: pb.StoredDht) -> None:
     signed = STRANGER.sign(keys.RECORD, kept.records[0].record.payload)
     kept.records[0].record.CopyFrom(signed)
 
 
-def flipped(kept: pb.KeptStore) -> None:
+def flipped(kept: pb.StoredDht) -> None:
     kept.records[0].record.signature = bytes(64)
 
 
-def elsewhere(kept: pb.KeptStore) -> None:
+def elsewhere(kept: pb.StoredDht) -> None:
     kept.records[0].key = kept.records[1].key
 
 
-def reaged(kept: pb.KeptStore) -> None:
+def reaged(kept: pb.StoredDht) -> None:
     kept.records[0].age_ms = (1 << 64) - 5
 
 
-def garbage(kept: pb.KeptStore) -> None:
+def garbage(kept: pb.StoredDht) -> None:
     kept.records[0].record.payload = b"\xff\xff"
 
 
-def long_source(kept: pb.KeptStore) -> None:
+def long_source(kept: pb.StoredDht) -> None:
     kept.records[0].source = "x" * 1000
 
 
 @pytest.mark.parametrize("change", [forged, flipped, elsewhere, reaged, garbage, long_source])
 def test_tampered_record_is_dropped_and_counted(
-    change: Callable[[pb.KeptStore], None],
+    change: Callable[[pb.StoredDht], None],
 ) -> None:
     (held,) = read(changed(change))
     assert [r for r, _ in held.records] == RECORDS[1:]
@@ -170,14 +170,14 @@ def test_tampered_record_is_dropped_and_counted(
         lambda kept: kept.marks.add(key=b"", author=PEER),
         lambda kept: kept.marks.add(key=b"x" * (KEY_BYTES_MAX + 1), author=PEER),
         lambda kept: kept.marks.add(key=b"x", author="0OIl"),
-        lambda kept: kept.marks.add(key=b"x", author=PEER, epoch=1 << 63),
+        lambda kept: kept.marks.add(key=b"x", author=PEER, term=1 << 63),
         lambda kept: kept.hints.add(key=b"x", provider="0OIl"),
         lambda kept: kept.hints.add(key=b"x", provider=PEER, addrs=["x" * 1000]),
         lambda kept: kept.hints.add(key=b"x", provider=PEER, age_ms=round(PROVIDER_LIFE_S * 1000)),
     ],
 )
 def test_invalid_tombstone_or_hint_is_dropped_and_counted(
-    change: Callable[[pb.KeptStore], object],
+    change: Callable[[pb.StoredDht], object],
 ) -> None:
     (held,) = read(changed(change))
     assert (held.marks, held.hints) == ([MARK], [HINT])

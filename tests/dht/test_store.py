@@ -249,9 +249,9 @@ def test_superseded_term_is_fenced() -> None:
 
 
 def test_each_network_under_one_name_has_its_own_terms() -> None:
-    content = records_pb2.NetworkRecord(network_id="1" * 32, name="digits", epoch=9)
+    content = records_pb2.NetworkRecord(network_id="1" * 32, name="digits", term=9)
     first = dataclasses.replace(rec(9, author="a"), content=content)
-    content = records_pb2.NetworkRecord(network_id="2" * 32, name="digits", epoch=2)
+    content = records_pb2.NetworkRecord(network_id="2" * 32, name="digits", term=2)
     second = dataclasses.replace(rec(2, author="b"), content=content)
     older = dataclasses.replace(rec(1, author="c"), content=content)
     store = RecordStore(OWN)

@@ -20,7 +20,7 @@ ASKED = 40
 ARRAY = np.linspace(-3, 3, 600, dtype=np.float32).reshape(3, 200)
 TENSORS = tuple(encode(ARRAY, codec) for codec in (RAW, ZSTD, FP16, INT8_CODEC))
 TRAIN = vnode_pb2.TrainRequest(
-    id=vnode_pb2.StepId(network_id="ab" * 16, epoch=2, step=7), vnode="fc1", source="x",
+    id=vnode_pb2.StepId(network_id="ab" * 16, term=2, step=7), vnode="fc1", source="x",
     direction=vnode_pb2.DIRECTION_FORWARD, tensor=TENSORS[0][0], norms=[1.5],
 )  # fmt: skip
 HEADS = (

@@ -76,9 +76,9 @@ def signed(domain: bytes, payload: Message | bytes) -> bytes:
 
 def member_record(**fields: object) -> bytes:
     """A member record with these fields replaced, signed by its peer."""
-    payload = gossip_pb2.Advert()
+    payload = gossip_pb2.MemberRecord()
     payload.CopyFrom(MEMBER_RECORD_PAYLOADS[0])
-    payload.MergeFrom(gossip_pb2.Advert(**fields))  # type: ignore[arg-type]
+    payload.MergeFrom(gossip_pb2.MemberRecord(**fields))  # type: ignore[arg-type]
     return signed(keys.MEMBER_RECORD, payload)
 
 
@@ -151,7 +151,7 @@ HUGE = {
         lambda: written(
             gossip_pb2.GossipMessage(
                 versions=common_pb2.VersionRange(min=2, max=2),
-                adverts=[common_pb2.Signed()] * MANY,
+                member_records=[common_pb2.Signed()] * MANY,
             )
         ),
     ),

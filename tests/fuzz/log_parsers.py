@@ -31,7 +31,7 @@ from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication.quorum import check_decided
 from p2pnet.log.replication.replica import LogReplica, Reply, Requested
 from p2pnet.records import invitations, service
-from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2, records_pb2
+from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2, stored_pb2
 from p2pnet.v1.invitations_pb2 import InvitationTerms
 from p2pnet.vnode.hosting.admission import Limits, claim_in, validate_allocation
 from p2pnet.vnode.hosting.claims import LogPosition, unseal_position
@@ -254,7 +254,9 @@ def read_reply_frame(rng: Random) -> bytes:
         reply.proofs[slot - 1].CopyFrom(proof)
         return written(reply)
     if roll < 0.7:
-        return written(scrambled(rng, log_pb2.ReadLogReply(keepers=given.keys_of(LOG_REPLICAS))))
+        return written(
+            scrambled(rng, log_pb2.ReadLogReply(log_replicas=given.keys_of(LOG_REPLICAS)))
+        )
     return written(scrambled(rng, reply))
 
 
@@ -340,7 +342,7 @@ def start_proposer(rng: Random) -> Read:
 def allocation_request() -> pnode_pb2.AllocateRequest:
     return pnode_pb2.AllocateRequest(
         network_id=NETWORK,
-        epoch=1,
+        term=1,
         manifest=MANIFEST,
         graph=GRAPH.to_json(),
         vnodes=sorted(PLACEMENT),
@@ -462,6 +464,6 @@ LOG_PARSERS = (
     Parser("timestamp", 2_000, timestamp_frame, start_clock, errors=()),
     Parser("entry in a store", 1_000, entry_frame,
            stateless(lambda data: open_stored(data, NETWORK, 1, "1.entry")), (LocalError,)),
-    Parser("standing on disk", 1_000, disk_frame(b"host", STANDING, kept_pb2.KeptStanding),
+    Parser("standing on disk", 1_000, disk_frame(b"host", STANDING, stored_pb2.StoredLogPosition),
            stateless(lambda data: unseal_position(NETWORK, data)), (LocalError,)),
 )  # fmt: skip

@@ -80,10 +80,10 @@ from p2pnet.v1 import (
     common_pb2,
     gossip_pb2,
     kad_pb2,
-    kept_pb2,
     orchestrator_pb2,
     records_pb2,
     session_pb2,
+    stored_pb2,
 )
 
 Read = Callable[[bytes], object]
@@ -545,7 +545,7 @@ MEMBER_RECORDS = tuple(
     for n, key in enumerate(MEMBERS)
 )
 MEMBER_RECORD_PAYLOADS = tuple(
-    gossip_pb2.Advert.FromString(a.signed.payload) for a in MEMBER_RECORDS
+    gossip_pb2.MemberRecord.FromString(a.signed.payload) for a in MEMBER_RECORDS
 )
 ACCUSATIONS = tuple(
     build_accusation(a, b.peer_id, incarnation=5, failed=failed)
@@ -598,7 +598,7 @@ def gossip_frame(rng: Random) -> bytes:
     if roll < 0.65:
         return written(scrambled(rng, message))
     for statements, make in (
-        (message.adverts, member_record_frame), (message.accusations, accusation_frame)
+        (message.member_records, member_record_frame), (message.accusations, accusation_frame)
     ):  # fmt: skip
         try:
             statements[rng.randrange(len(statements))].CopyFrom(signed_of(make(rng)))
@@ -784,7 +784,7 @@ def read_ports(data: bytes) -> None:
 
 
 STATEMENT = orchestrator_pb2.StepStatement(
-    network_id="ab" * 16, epoch=1, step=1, got={"0/x": bytes(16)}, made={"0/fc1": bytes(16)}
+    network_id="ab" * 16, term=1, step=1, got={"0/x": bytes(16)}, made={"0/fc1": bytes(16)}
 )
 JOURNAL = orchestrator_pb2.StepJournal(
     statements=[OWNER.sign(keys.STEP, STATEMENT.SerializeToString(deterministic=True))]
@@ -851,9 +851,10 @@ PARSERS = (
     Parser("session", 2_000, session_frame, start_session, errors=()),
     Parser("batch of requests", 2_000, lambda rng: mutated(rng, (BATCH,)),
            stateless(wire.parse_batch)),
-    Parser("peers on disk", 1_500, disk_frame(known.PEERS_FILE.kind, KNOWN, kept_pb2.KeptPeers),
+    Parser("peers on disk", 1_500, disk_frame(known.PEERS_FILE.kind, KNOWN, stored_pb2.StoredPeers),
            stateless(known.parse), (LocalError,)),
-    Parser("records on disk", 1_500, disk_frame(snapshot.STORE_FILE.kind, HELD, kept_pb2.KeptStore),
+    Parser("records on disk", 1_500,
+           disk_frame(snapshot.STORE_FILE.kind, HELD, stored_pb2.StoredDht),
            stateless(read_snapshot), (LocalError,)),
     Parser("certificate", 3_000, lambda rng: mutated(rng, (CERTIFICATE.cert_der,)),
            stateless(pem_of)),

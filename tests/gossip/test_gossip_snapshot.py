@@ -11,7 +11,7 @@ from p2pnet.gossip import snapshot
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.snapshot import KNOWN_MAX, KnownMember, choose, parse, recalled, serialise
 from p2pnet.gossip.statements import Capabilities, MemberRecord, build_member_record
-from p2pnet.v1 import kept_pb2 as pb
+from p2pnet.v1 import stored_pb2 as pb
 
 ME = keypair(0).peer_id
 
@@ -106,14 +106,16 @@ def test_time_when_a_member_was_last_alive_is_kept() -> None:
 
 
 def test_tampered_records_are_dropped() -> None:
-    file = pb.KeptPeers.FromString(unseal(snapshot.PEERS_FILE.kind, 1, serialise(kept(*range(6)))))
-    member_records = [peer.advert for peer in file.peers]
+    file = pb.StoredPeers.FromString(
+        unseal(snapshot.PEERS_FILE.kind, 1, serialise(kept(*range(6))))
+    )
+    member_records = [peer.member_record for peer in file.peers]
     # A changed address; another peer's signature; another domain; not a member record.
     member_records[1].payload = member_record(1, addr="/ip4/203.0.113.66/tcp/6666").signed.payload
     member_records[2].CopyFrom(keypair(7).sign(b"p2pnet/v1/advert", member_records[2].payload))
     member_records[3].CopyFrom(keypair(3).sign(b"p2pnet/v1/record", member_records[3].payload))
     member_records[4].payload = b"\xff"
-    file.peers.add().advert.CopyFrom(member_records[5])
+    file.peers.add().member_record.CopyFrom(member_records[5])
     found, dropped = parse(seal(snapshot.PEERS_FILE.kind, 1, file.SerializeToString()))
     assert found == kept(0, 5)
     assert dropped == 5

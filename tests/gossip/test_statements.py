@@ -37,17 +37,17 @@ ALICE, BOB = keypair(1), keypair(2)
 CAPABILITIES = Capabilities(2.5, 1 << 33, 5, "x86_64", ("cpu", "cuda:0 NVIDIA X"), 66.5, 2, True)
 
 
-def plain(**changes: object) -> gossip_pb2.Advert:
+def plain(**changes: object) -> gossip_pb2.MemberRecord:
     values: dict[str, object] = {
         "peer_id": ALICE.peer_id,
         "incarnation": 5,
         "presence": gossip_pb2.PRESENCE_HERE,
         "versions": common_pb2.VersionRange(min=1, max=1),
     }
-    return gossip_pb2.Advert(**{**values, **changes})  # type: ignore[arg-type]
+    return gossip_pb2.MemberRecord(**{**values, **changes})  # type: ignore[arg-type]
 
 
-def signed(member_record: gossip_pb2.Advert) -> common_pb2.Signed:
+def signed(member_record: gossip_pb2.MemberRecord) -> common_pb2.Signed:
     return ALICE.sign(keys.MEMBER_RECORD, member_record.SerializeToString(deterministic=True))
 
 
@@ -67,7 +67,7 @@ def test_member_record_round_trips() -> None:
     assert opened.peer_id == ALICE.peer_id
     assert opened.capabilities == CAPABILITIES
     assert (opened.incarnation, opened.sequence, opened.left) == (7, 3, False)
-    spoken = gossip_pb2.Advert.FromString(opened.signed.payload).versions
+    spoken = gossip_pb2.MemberRecord.FromString(opened.signed.payload).versions
     assert (spoken.min, spoken.max) == (1, 4)
     assert opened.grpc_certificate == b"der"
 
@@ -162,7 +162,7 @@ def test_non_canonical_statement_is_malformed() -> None:
 def test_record_with_fields_of_another_release_is_accepted() -> None:
     """Stored records have fields that were removed since, between those that remain."""
     agent, coordinate = b"\x52\x06p2pnet", gossip_pb2.Coordinate(axes=[0.0] * AXES, error=1.0)
-    last = gossip_pb2.Advert(coordinate=coordinate).SerializeToString()
+    last = gossip_pb2.MemberRecord(coordinate=coordinate).SerializeToString()
     signed = ALICE.sign(keys.MEMBER_RECORD, plain().SerializeToString() + agent + last)
     assert open_member_record(signed).signed == signed
 

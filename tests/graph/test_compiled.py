@@ -13,7 +13,7 @@ from p2pnet.graph.compiled import (
     INPUT_GRADIENTS_KEPT,
     PART_GRADIENTS_KEPT,
     CompiledGraph,
-    GraphPart,
+    Subgraph,
     allows,
     is_whole,
 )
@@ -46,11 +46,11 @@ def network(**changes: Any) -> CompiledGraph:
 
 def test_nodes_and_groups_are_parts() -> None:
     assert network().parts == {
-        "a": GraphPart("a", ("a",), ("x",), ("a",)),
-        "b": GraphPart("b", ("b",), ("a",), ("b",)),
-        "g": GraphPart("g", ("b", "c"), ("a",), ("c",)),
-        "c": GraphPart("c", ("c",), ("b",), ("c",)),
-        "sum": GraphPart("sum", ("sum",), ("c", "x"), ("sum",)),
+        "a": Subgraph("a", ("a",), ("x",), ("a",)),
+        "b": Subgraph("b", ("b",), ("a",), ("b",)),
+        "g": Subgraph("g", ("b", "c"), ("a",), ("c",)),
+        "c": Subgraph("c", ("c",), ("b",), ("c",)),
+        "sum": Subgraph("sum", ("sum",), ("c", "x"), ("sum",)),
     }
 
 
@@ -61,7 +61,7 @@ def test_group_takes_precedence_over_a_node_of_the_same_name() -> None:
             {"id": "act", "type": "ReLU", "group": "ffn"},
         ]
     )
-    assert graph.parts["ffn"] == GraphPart("ffn", ("ffn", "act"), ("x",), ("act",))
+    assert graph.parts["ffn"] == Subgraph("ffn", ("ffn", "act"), ("x",), ("act",))
     assert list(graph.parts) == ["ffn", "act"]
     assert is_whole(graph, graph.parts["ffn"])
     assert not is_whole(graph, graph.parts["act"])
@@ -75,7 +75,7 @@ def test_a_part_takes_each_input_once_and_may_have_several_outputs() -> None:
             {"id": "sum", "type": "Add", "inputs": ["a", "b"]},
         ]
     )
-    assert graph.parts["g"] == GraphPart("g", ("a", "b"), ("x",), ("a", "b"))
+    assert graph.parts["g"] == Subgraph("g", ("a", "b"), ("x",), ("a", "b"))
 
 
 def test_externally_computed_nodes_are_not_parts() -> None:

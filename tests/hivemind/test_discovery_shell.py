@@ -11,7 +11,7 @@ import pytest
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, UnreachableError
 from p2pnet.hivemind.experts.discovery_shell import VNODES_MAX, NetworkFinder
-from p2pnet.records.policy import OPEN_SWARM, PUBLIC_SWARM, Policy
+from p2pnet.records.policy import PUBLIC_SWARM, SWARM_POLICY, Policy
 from p2pnet.v1 import pnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -69,7 +69,7 @@ async def test_all_that_members_host_are_found_and_looked_up_once() -> None:
 async def test_a_private_swarm_offers_only_what_is_named(
     names: tuple[str, ...], found: list[str]
 ) -> None:
-    here = FakeSession({"1": info("1", "one")}, {"A": ["1"]}, swarm=OPEN_SWARM)
+    here = FakeSession({"1": info("1", "one")}, {"A": ["1"]}, swarm=SWARM_POLICY)
     assert await look(NetworkFinder(cast(Session, here), names)) == found
 
 

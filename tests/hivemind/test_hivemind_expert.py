@@ -89,14 +89,14 @@ class Gateway:
     `refuse` lists refusals for the next calls. If `silent`, it never answers.
     """
 
-    def __init__(self, neighbours: AttachedGateways) -> None:
+    def __init__(self, gateways: AttachedGateways) -> None:
         self.expert = make_expert()
         self.optimizer = torch.optim.SGD(self.expert.parameters(), lr=LR)
         self.calls: list[str] = []
         self.refuse: list[common_pb2.Refusal] = []
         self.silent = False
         self.gives: Callable[[torch.Tensor], torch.Tensor] = lambda output: output
-        self._neighbours = neighbours
+        self._gateways = gateways
 
     @asynccontextmanager
     async def attached(self) -> AsyncIterator[None]:
@@ -111,24 +111,24 @@ class Gateway:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _run(self, ready: asyncio.Event) -> None:
-        async with aclosing(self._neighbours.attach(HIVEMIND)) as calls:
+        async with aclosing(self._gateways.attach(HIVEMIND)) as calls:
             attached = (await anext(calls)).attached
             ready.set()
             async for call in calls:
                 self._answer(attached, call)
 
-    def _answer(self, attached: bytes, call: control_pb2.NeighbourCall) -> None:
+    def _answer(self, attached: bytes, call: control_pb2.GatewayCall) -> None:
         self.calls.append("backward" if call.backward else "forward")
         assert call.expert == "ffn.0"
         if self.silent:
             return
-        answer = control_pb2.NeighbourAnswer(attached=attached, id=call.id)
+        answer = control_pb2.GatewayAnswer(attached=attached, id=call.id)
         if self.refuse:
             answer.refusal.CopyFrom(self.refuse.pop(0))
         else:
             given = [torch.tensor(unpack_inline(tensor)) for tensor in call.tensors]
             answer.tensors.append(pack_inline(self._compute(given, call.backward).numpy()))
-        self._neighbours.answer(answer)
+        self._gateways.answer(answer)
 
     def _compute(self, given: Sequence[torch.Tensor], backward: bool) -> torch.Tensor:
         x = given[0].requires_grad_(backward)
@@ -195,7 +195,7 @@ async def with_gateway(
     directory: Path, names: str = "abc", at: str = "b"
 ) -> AsyncIterator[tuple[MemorySwarm, MemorySession, Gateway]]:
     async with MemorySwarm(directory, names) as swarm:
-        gateway = Gateway(swarm[at].neighbours)
+        gateway = Gateway(swarm[at].gateways)
         async with gateway.attached():
             yield swarm, MemorySession(swarm), gateway
 
@@ -262,7 +262,7 @@ async def test_training_waits_for_an_unavailable_expert_and_resumes(
 async def test_a_lost_gateway_is_replaced_by_another_hosts(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
-        first, second = Gateway(swarm["b"].neighbours), Gateway(swarm["c"].neighbours)
+        first, second = Gateway(swarm["b"].gateways), Gateway(swarm["c"].gateways)
         second.expert, second.optimizer = first.expert, first.optimizer
         run: TrainingRun | None = None
         losses: list[float] = []
@@ -289,7 +289,7 @@ async def test_a_standby_with_a_gateway_takes_over_without_repeating_a_step(
 ) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
-        gateways = {name: Gateway(swarm[name].neighbours) for name in "bc"}
+        gateways = {name: Gateway(swarm[name].gateways) for name in "bc"}
         first, second = gateways.values()
         second.expert, second.optimizer = first.expert, first.optimizer
         async with first.attached(), second.attached():
@@ -359,14 +359,14 @@ async def test_a_host_without_a_gateway_refuses_the_expert(tmp_path: Path) -> No
         reply = await allocate(swarm, "a", graph, ORDER)
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_NOT_GRANTED
         assert "far needs a peer with a gateway to hivemind" in reply.refusal.detail
-        async with Gateway(swarm["a"].neighbours).attached():
+        async with Gateway(swarm["a"].gateways).attached():
             await place(swarm, graph, dict.fromkeys(ORDER, "a"), by="b", term=2)
 
 
 async def test_a_stopping_host_does_not_wait_for_the_expert(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         node: Node = swarm["b"]
-        gateway = Gateway(node.neighbours)
+        gateway = Gateway(node.gateways)
         gateway.silent = True
         async with gateway.attached():
             session = MemorySession(swarm)

@@ -163,7 +163,7 @@ async def test_handler_exception_becomes_a_refusal(
         assert detail in reply.refusal.detail
         assert "secret" not in reply.refusal.detail
         if isinstance(error, RefusedError):
-            assert (reply.refusal.epoch, reply.refusal.host) == (7, "h")
+            assert (reply.refusal.term, reply.refusal.host) == (7, "h")
         reply, _ = await hops.hop(contact, FORWARD, b"x", timeout_s=5)
         assert not reply.HasField("refusal")
         assert host.begun == 1

@@ -25,7 +25,7 @@ from p2pnet.language.data.records import parse_record
 from p2pnet.language.feedback import contributing, saved_examples
 from p2pnet.language.feedback.saved_examples import SavedExamples, new_example
 from p2pnet.net import identity
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 HI = [{"role": "user", "content": "Hi"}]
 TOKEN = new_token()

@@ -21,9 +21,9 @@ def reply(graph: bytes) -> orchestrator_pb2.StatusReply:
             pnode_pb2.HostedVNode(vnode="fc1", step=3, instantiated=True, standby=True),
         ],
         locations=[
-            pnode_pb2.Location(vnode="fc1", host="a", epoch=2),
-            pnode_pb2.Location(vnode="fc1", host="b", epoch=2, standby=True),
-            pnode_pb2.Location(vnode="act", host="b", epoch=2),
+            pnode_pb2.Location(vnode="fc1", host="a", term=2),
+            pnode_pb2.Location(vnode="fc1", host="b", term=2, standby=True),
+            pnode_pb2.Location(vnode="act", host="b", term=2),
         ],
     )
 
@@ -39,8 +39,8 @@ def test_replica_is_not_listed_as_a_vnode() -> None:
 
 def test_shards_are_listed_by_replica() -> None:
     output = reply(small_graph(replicas=2, lanes=3).to_json())
-    output.locations[0].lanes.extend([0, 1])
-    output.locations[1].lanes.append(2)
+    output.locations[0].shards.extend([0, 1])
+    output.locations[1].shards.append(2)
     shown = status_json(output)
     assert shown["lanes"] == 3
     assert [row["lanes"] for row in shown["vnodes"]] == [{"a": [0, 1], "b": [2]}, {}]

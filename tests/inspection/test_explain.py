@@ -195,7 +195,7 @@ class FakeSession:
 
 
 async def test_current_host_comes_from_the_dht_and_the_last_commit() -> None:
-    row = control_pb2.WhereIsRow(vnode=VNODE, peer_id=peer("c"), epoch=2, expires_in_s=30.0)
+    row = control_pb2.WhereIsRow(vnode=VNODE, peer_id=peer("c"), term=2, expires_in_s=30.0)
     shown = await explain(FakeSession(a_takeover(log_replicas="xyz"), [row]), f"small/{VNODE}")
     assert list(shown) == ["network_id", "name", "vnode", "history", "now"]
     assert shown["now"] == {

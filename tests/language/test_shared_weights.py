@@ -21,7 +21,7 @@ from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, lendable_bytes
+from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, shareable_bytes
 from p2pnet.graph.spec import load_spec, with_access
 from p2pnet.hops.refusals import STATE_LOST
 from p2pnet.language.adapters import adapt
@@ -66,7 +66,7 @@ async def test_adapters_join_their_model_and_share_its_weights(tmp_path: Path) -
     graph, plan = network_of(checkpoint, "lm", weights="bfloat16")  # inference rounds these
     adapted = with_adapters(graph, Adaptation(2))
     each = host_bytes(adapted) - frozen_bytes(adapted)
-    needed = host_bytes(graph) + KERNEL_BYTES + 2 * each - lendable_bytes(graph, graph.vnodes())
+    needed = host_bytes(graph) + KERNEL_BYTES + 2 * each - shareable_bytes(graph, graph.vnodes())
     x, y = batch(1)
     async with MemorySwarm(tmp_path / "swarm", "") as swarm:
         swarm.add("a", memory_limit_bytes=needed + 1000)

@@ -97,7 +97,7 @@ def test_checkpoint_that_contradicts_the_log_is_refused() -> None:
     ("changes", "why"),
     [
         ({"network_id": "0" * 32}, "not this one's"),
-        ({"keepers": [B.peer_id]}, "different replicas"),
+        ({"log_replicas": [B.peer_id]}, "different replicas"),
     ],
 )
 def test_checkpoint_cannot_change_its_network_or_replicas(

@@ -21,8 +21,8 @@ TOO_LONG = "x" * (REASON_CHARS_MAX + 1)
 VNODES = [f"v{number}" for number in range(entries.STATES_MAX + 1)]
 CREDITS = [{}] * (entries.HOSTS_MAX + 1)
 VALID: dict[str, dict[str, Any]] = {
-    "claim": {"epoch": 1, "orchestrator": A.peer_id, "hosts": [A.peer_id]},
-    "commit": {"epoch": 1, "states": given.states()},
+    "claim": {"term": 1, "orchestrator": A.peer_id, "hosts": [A.peer_id]},
+    "commit": {"term": 1, "states": given.states()},
     "verdict": {"host": A.peer_id},
     "checkpoint": {},
 }
@@ -38,7 +38,7 @@ def parse(kind: str, changes: dict[str, Any]) -> log_pb2.LogEntry:
 @pytest.mark.parametrize(
     ("kind", "changes", "why"),
     [
-        ("claim", {"epoch": 0}, "invalid term"),
+        ("claim", {"term": 0}, "invalid term"),
         ("claim", {"reason": TOO_LONG}, "too long a reason"),
         ("claim", {"placement": dict.fromkeys(VNODES, 0)}, "places at most"),
         ("claim", {"from_step": TOO_HIGH}, "goes back to an invalid step"),
@@ -79,7 +79,7 @@ def test_owners_statements_are_validated_despite_their_signature() -> None:
 
 
 def other_dataset() -> common_pb2.Signed:
-    about = records_pb2.Dataset(samples=1, part_samples=1, parts=[bytes(32)], size_bytes=1)
+    about = records_pb2.Dataset(samples=1, shard_samples=1, shards=[bytes(32)], size_bytes=1)
     about.columns.extend([records_pb2.Column(dtype="uint8")] * 2)
     return sign_dataset(A, about).signed
 

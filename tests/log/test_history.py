@@ -102,7 +102,11 @@ def refusals() -> list[object]:
         (given.resign(B, claim, placement={"fc1": 1})[0], MalformedError, "does not name"),
         (given.resign(B, claim, placement={"x" * 65: 0})[0], MalformedError, "64 characters"),
         (given.resign(B, claim, placement={"": 0})[0], MalformedError, "64 characters"),
-        (given.resign(B, claim, keepers=[A.peer_id])[0], ForgedError, "as its manifest specifies"),
+        (
+            given.resign(B, claim, log_replicas=[A.peer_id])[0],
+            ForgedError,
+            "as its manifest specifies",
+        ),
         (given.claim(skipped, B), ForgedError, "has term 3, but the next is 2"),
         (
             B.sign(keys.LOG_ENTRY, other_name.SerializeToString()),
@@ -112,11 +116,11 @@ def refusals() -> list[object]:
         (given.claim(history, B, closed), ForgedError, "not that of network"),
         (without_manifest(claim), ForgedError, "not that of network"),
         (
-            given.resign(A, commit, keepers=[B.peer_id, B.peer_id])[0],
+            given.resign(A, commit, log_replicas=[B.peer_id, B.peer_id])[0],
             MalformedError,
             "sorted and unique",
         ),
-        (given.resign(A, commit, keepers=["nobody!"])[0], MalformedError, "not base58"),
+        (given.resign(A, commit, log_replicas=["nobody!"])[0], MalformedError, "not base58"),
         (A.sign(keys.LOG_ENTRY, b"\xff\xff"), MalformedError, "not a LogEntry"),
         (A.sign(keys.LOG_ENTRY, twice(commit.payload)), MalformedError, "canonical"),
         (

@@ -44,7 +44,7 @@ def test_claim_lists_the_replicas_of_each_vnode() -> None:
 )
 def test_invalid_standbys_are_refused(vnode: str, hosts: list[int]) -> None:
     names = given.keys_of([A, B, C, D])
-    claim = log_pb2.Claim(epoch=1, orchestrator=A.peer_id, hosts=names, placement={"fc1": 0})
+    claim = log_pb2.Claim(term=1, orchestrator=A.peer_id, hosts=names, placement={"fc1": 0})
     claim.standbys[vnode].hosts.extend(hosts)
     entry = log_pb2.LogEntry(network_id=given.NETWORK, slot=1, claim=claim)
     signed = common_pb2.Signed(payload=entry.SerializeToString(deterministic=True))

@@ -71,7 +71,7 @@ class OnPeers(Backend):
 
     @contextmanager
     def answers_lost(self) -> Iterator[None]:
-        undo = self.swarm.lose("Keeper/Accept")
+        undo = self.swarm.lose("LogReplica/Accept")
         yield
         undo()
 
@@ -201,7 +201,7 @@ async def test_checkpoint_over_two_mib_is_written_and_read(on: Scene) -> None:
         a = Writer(place, "a")
         assert await a.claim()
         evidence = common_pb2.Signed(payload=bytes(3 << 20))
-        verdict = log_pb2.Verdict(host=B.peer_id, units=[evidence])
+        verdict = log_pb2.Verdict(host=B.peer_id, reports=[evidence])
         assert await a.append(new_verdict(a.history, A, verdict))
         await a.forget()
         assert await a.commit(20)

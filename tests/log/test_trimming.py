@@ -22,7 +22,7 @@ def verdict(number: int, age_ms: int = 0, padding: int = 0) -> log_pb2.Verdict:
         host=given.key(number).peer_id,
         ip_group=f"group {number}",
         version=NOW_MS - age_ms,
-        units=[common_pb2.Signed(payload=bytes(padding))],
+        reports=[common_pb2.Signed(payload=bytes(padding))],
     )
 
 

@@ -22,7 +22,7 @@ from p2pnet.node.bandwidth_probe import (
     Measurement,
     ProbeTargets,
 )
-from p2pnet.v1.line_pb2 import EchoRequest
+from p2pnet.v1.bandwidth_pb2 import EchoRequest
 
 MBIT = 125_000
 

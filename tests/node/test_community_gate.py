@@ -15,7 +15,7 @@ from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.community.gate import CALLS, READS, ROUTES, CommunityGate, Who
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import issue
-from p2pnet.records.policy import OPEN_SWARM
+from p2pnet.records.policy import SWARM_POLICY
 from p2pnet.v1 import vnode_pb2
 
 ROOT = Path(__file__).parents[2]
@@ -37,7 +37,7 @@ def credentials_of(peer_id):
 
 
 def admitted(me, name, community=CLUB, has_runtime=True):
-    gate = CommunityGate(me, lambda: community or OPEN_SWARM, credentials_of, lambda: has_runtime)
+    gate = CommunityGate(me, lambda: community or SWARM_POLICY, credentials_of, lambda: has_runtime)
     found = set()
     for who, proven in CALLERS.items():
         first, *also = (me if peer_id == "me" else peer_id for peer_id in proven)
@@ -102,10 +102,10 @@ def test_an_unclassified_call_is_refused():
 
 
 def test_strangers_do_not_make_an_idle_member_load_the_runtime():
-    assert admitted(VOLUNTEER, "Keeper/ListLogs") == set(CALLERS)
-    assert admitted(VOLUNTEER, "Keeper/ListLogs", has_runtime=False) == {"user", "trusted"}
-    assert admitted(VOLUNTEER, "Line/Echo", has_runtime=False) == set(CALLERS)
-    assert admitted(TRUSTED, "Keeper/ListLogs", has_runtime=False) == set(CALLERS)
+    assert admitted(VOLUNTEER, "LogReplica/ListLogs") == set(CALLERS)
+    assert admitted(VOLUNTEER, "LogReplica/ListLogs", has_runtime=False) == {"user", "trusted"}
+    assert admitted(VOLUNTEER, "Bandwidth/Echo", has_runtime=False) == set(CALLERS)
+    assert admitted(TRUSTED, "LogReplica/ListLogs", has_runtime=False) == set(CALLERS)
 
 
 def test_only_hosts_may_send_hops_for_a_network_that_is_not_hosted_yet():
@@ -116,4 +116,4 @@ def test_only_hosts_may_send_hops_for_a_network_that_is_not_hosted_yet():
     with pytest.raises(RefusedError) as refused:
         gate.check_hop(request, stranger, False)
     assert refused.value.code == NOT_HOSTED
-    CommunityGate(TRUSTED, lambda: OPEN_SWARM, credentials_of).check_hop(request, stranger, False)
+    CommunityGate(TRUSTED, lambda: SWARM_POLICY, credentials_of).check_hop(request, stranger, False)

@@ -21,7 +21,7 @@ from p2pnet.records import display_names
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import revocations_id
 from p2pnet.records.keyspace import by_distance, name_key, service_key
-from p2pnet.records.policy import OPEN_SWARM
+from p2pnet.records.policy import SWARM_POLICY
 from p2pnet.records.proposals import board_id, open_list_or_proposal, ranks_by_key
 from p2pnet.records.record import AUTHORS_MAX, SERVICE, OwnRecords, serialise_set
 from p2pnet.records.service import REVOKED, make_payload, sign
@@ -63,7 +63,7 @@ def new_node(peer_id, community=CLUB, directory=None, fabric=None):
         network, rng=random.Random(peer_id), keypair=KEYS[peer_id], directory=directory,
         now=trio.current_time, wall_ms=wall_ms,
     )  # fmt: skip
-    dht.policy, dht.addrs_of = lambda: community or OPEN_SWARM, addrs_of
+    dht.policy, dht.addrs_of = lambda: community or SWARM_POLICY, addrs_of
     if community is not None and community.charter is not None:
         dht.lists.known.add(community.charter.signed)
     return dht
@@ -142,7 +142,7 @@ async def test_a_visitor_without_the_link_asks_the_hosts_if_most_peers_are_membe
         offers = dict.fromkeys(SYBILS[:2], Capabilities())
         for peer in (TRUSTED, SECOND, MEMBER)[:members]:
             offers[peer] = Capabilities(community=CLUB.community_id, vnodes=int(peer == TRUSTED))
-        nodes[READER].policy, nodes[READER].offers = lambda: OPEN_SWARM, lambda: offers
+        nodes[READER].policy, nodes[READER].offers = lambda: SWARM_POLICY, lambda: offers
         await trio.sleep(1)
         found = [record.author for record in await nodes[READER].get(NAME_KEY)]
         assert found == [TRUSTED] * (members == 3)

@@ -15,9 +15,9 @@ from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.node.control import Control
 from p2pnet.node.peers import NodePeers
-from p2pnet.records.policy import OPEN_SWARM
+from p2pnet.records.policy import SWARM_POLICY
 from p2pnet.v1.control_pb2 import MembersRequest, PeerRequest
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 KEY = KeyPair.from_seed(b"k" * 32)
 
@@ -46,7 +46,7 @@ async def test_listing_members_refreshes_the_placement_snapshot() -> None:
     joining = SimpleNamespace(tried=trio.Event())
     discovery, peers = SimpleNamespace(joining=joining), NodePeers(KEY.peer_id, Mock())
     node = SimpleNamespace(gossip=gossip, discovery=discovery, keypair=KEY, peers=peers)
-    node.policy = lambda: OPEN_SWARM
+    node.policy = lambda: SWARM_POLICY
     assert not peers.members
     control: Any = SimpleNamespace(node=node)
     (row,) = (await Control._members(control, MembersRequest(), control)).members
@@ -63,4 +63,4 @@ async def test_user_reaches_its_own_node_without_a_relay() -> None:
     node = SimpleNamespace(gossip=gossip, keypair=KEY, record=record, private_swarm=None)
     control: Any = SimpleNamespace(node=node, connectivity=None)
     reply = await Control._peer(control, PeerRequest(peer_id=KEY.peer_id), control)
-    assert Advert.FromString(reply.advert.payload).grpc_targets == [own]
+    assert MemberRecord.FromString(reply.member_record.payload).grpc_targets == [own]

@@ -37,7 +37,7 @@ def test_the_member_record_has_total_and_used_resources() -> None:
         devices=("cpu", "cuda:0 NVIDIA A"),
         device="cuda:0 NVIDIA A",
         threads=2,
-        neighbours=("hivemind",),
+        gateways=("hivemind",),
     )
     advertised = write_capabilities(capabilities)
     assert read_capabilities(advertised) == capabilities
@@ -46,9 +46,9 @@ def test_the_member_record_has_total_and_used_resources() -> None:
     for device in ("d" * 129, "\x1b[31mred"):
         with pytest.raises(MalformedError, match="device"):
             read_capabilities(gossip_pb2.Capabilities(device=device))
-    for neighbours in (["n"] * 9, ["n" * 33], ["\x1b[31mred"]):
-        with pytest.raises(MalformedError, match="neighbour"):
-            read_capabilities(gossip_pb2.Capabilities(neighbours=neighbours))
+    for gateways in (["n"] * 9, ["n" * 33], ["\x1b[31mred"]):
+        with pytest.raises(MalformedError, match="gateway"):
+            read_capabilities(gossip_pb2.Capabilities(gateways=gateways))
 
 
 def test_nvidia_devices_are_named_by_the_driver(tmp_path: Path) -> None:

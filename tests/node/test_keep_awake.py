@@ -70,7 +70,7 @@ def test_some_machines_are_needed_without_work(
 
 
 def test_the_owner_can_allow_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pnet.platforms.sleep.can_prevent_sleep", lambda: True)
+    monkeypatch.setattr("p2pnet.node.node_config.can_prevent_sleep", lambda: True)
     assert NodeConfig(Path(), allow_sleep=False).keeps_awake
     assert not NodeConfig(Path(), allow_sleep=True).keeps_awake
 

@@ -42,7 +42,7 @@ def signed(domain: bytes, payload: bytes) -> common_pb2.Signed:
 
 def entry() -> common_pb2.Signed:
     """Returns a log entry with an unknown field."""
-    newer_version = log_pb2.LogEntry(network_id=NETWORK, slot=1, claim=log_pb2.Claim(epoch=1))
+    newer_version = log_pb2.LogEntry(network_id=NETWORK, slot=1, claim=log_pb2.Claim(term=1))
     return signed(keys.LOG_ENTRY, newer_version.SerializeToString(deterministic=True))
 
 

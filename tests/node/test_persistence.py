@@ -47,7 +47,7 @@ def record(vnode: str) -> tuple[bytes, common_pb2.Signed]:
     )
     grant = OTHER.sign(keys.MANIFEST, manifest.SerializeToString(deterministic=True))
     body = records_pb2.Allocation(
-        network_id=network_id_of(grant), vnode=vnode, host=OTHER.peer_id, epoch=1,
+        network_id=network_id_of(grant), vnode=vnode, host=OTHER.peer_id, term=1,
         claimant=OTHER.peer_id, role="primary", lease_s=30, manifest=grant,
     )  # fmt: skip
     accepted = OTHER.sign(keys.ACCEPTANCE, body.SerializeToString(deterministic=True))

@@ -104,7 +104,7 @@ async def test_host_failure_in_the_last_step_does_not_change_the_result(
         ),
         "accept": (at_commit_of(STEPS), "to"),
         "learn": (
-            lambda call: call.method == "Keeper/Learn" and commit_in(call) == STEPS,
+            lambda call: call.method == "LogReplica/Learn" and commit_in(call) == STEPS,
             "to",
         ),
     }
@@ -121,14 +121,14 @@ async def test_host_failure_in_the_last_step_does_not_change_the_result(
 
 def commit_in(call: PendingCall) -> int:
     """The step of the commit that is sent to a log replica, or 0."""
-    entries = [call.request.entry] if call.method == "Keeper/Accept" else call.request.entries
+    entries = [call.request.entry] if call.method == "LogReplica/Accept" else call.request.entries
     return max(
         (log_pb2.LogEntry.FromString(entry.payload).commit.step for entry in entries), default=0
     )
 
 
 def at_commit_of(step: int) -> Where:
-    return lambda call: call.method == "Keeper/Accept" and commit_in(call) == step
+    return lambda call: call.method == "LogReplica/Accept" and commit_in(call) == step
 
 
 @pytest.mark.parametrize("seed", first(range(4)))
@@ -266,7 +266,7 @@ async def test_submission_to_a_too_small_swarm_fails_immediately(tmp_path: Path)
         with pytest.raises(UsageError, match="the swarm is too small") as error:
             await submit(session, swarm["a"].peer_id)
         assert "\n" not in str(error.value)
-        assert not [call for call in swarm.sent_calls if call.method == "Keeper/Prepare"]
+        assert not [call for call in swarm.sent_calls if call.method == "LogReplica/Prepare"]
         swarm.add("c", memory_limit_bytes=MEMORY_LIMIT_BYTES)
         network = await submit(session, swarm["a"].peer_id)  # the failure left nothing behind
         assert (await train(session, network, 3)).digest == plain(3)[0]
@@ -306,7 +306,7 @@ async def status_showing(
     async with asyncio.timeout(120):
         while True:
             status = await session.status(network)
-            if status.state == state and status.epoch >= term:
+            if status.state == state and status.term >= term:
                 return status
             await asyncio.sleep(0.1)
 
@@ -324,7 +324,7 @@ async def test_without_a_quorum_steps_continue_and_are_committed_later(
         hooks = swarm.before if lost == "requests" else swarm.after
 
         def lose(call: PendingCall) -> None:
-            if call.method == "Keeper/Accept" and call.to != swarm["a"].peer_id:
+            if call.method == "LogReplica/Accept" and call.to != swarm["a"].peer_id:
                 raise UnreachableError("lost")
 
         hooks.append(lose)
@@ -355,7 +355,7 @@ async def test_host_failure_rolls_back_uncommitted_steps(tmp_path: Path) -> None
         hosts = {location.host for location in (await session.status(network)).locations}
 
         def lose(call: PendingCall) -> None:
-            if call.method in ("Keeper/Accept", "Keeper/Prepare"):
+            if call.method in ("LogReplica/Accept", "LogReplica/Prepare"):
                 raise UnreachableError("lost")
 
         run = TrainingRun(session, network)
@@ -381,7 +381,7 @@ async def test_submission_fails_without_a_quorum(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
 
         def lose(call: PendingCall) -> None:
-            if call.method.startswith("Keeper/") and call.to != swarm["a"].peer_id:
+            if call.method.startswith("LogReplica/") and call.to != swarm["a"].peer_id:
                 raise UnreachableError("lost")
 
         swarm.before.append(lose)
@@ -461,7 +461,7 @@ async def test_relocation_is_recorded_and_the_former_host_released(tmp_path: Pat
         for vnode, relocation in moved.items():
             assert relocation.from_host == slow
             assert relocation.to_host == after[vnode] != slow
-            assert relocation.epoch == 2
+            assert relocation.term == 2
             assert 0 < relocation.seconds < 10
             assert "misses heartbeats" in relocation.reason or "failed" in relocation.reason
         assert swarm.nodes[slow].host.usage.vnodes > 0
@@ -487,27 +487,27 @@ async def test_report_from_a_peer_that_does_not_host_the_vnode_is_refused(tmp_pa
                 if node.peer_id == hosts[vnode]:
                     continue
                 reply = await swarm.ask("a", held(network, vnode, term=1, step=1), by=node.name)
-                assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
-                assert reply.refusal.epoch == 1
+                assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_TERM
+                assert reply.refusal.term == 1
         for vnode, host in hosts.items():  # hosts' reports for other terms are ignored
             for term in (0, 2):
                 await swarm.ask(
                     "a", held(network, vnode, term=term, step=1), by=swarm.nodes[host].name
                 )
                 trouble = held(network, vnode, term=term, step=1)
-                trouble.trouble.reason = "it was long ago"
+                trouble.failure.reason = "it was long ago"
                 await swarm.ask("a", trouble, by=swarm.nodes[host].name)
         await asyncio.sleep(5)
         status = await session.status(network)
-        assert (status.steps_decided, status.epoch, status.state) == (0, 1, "training")
+        assert (status.steps_decided, status.term, status.state) == (0, 1, "training")
         await run.close()
 
 
 def held(network: NetworkInfo, vnode: str, *, term: int, step: int) -> Any:
     return orchestrator_pb2.ReportRequest(
-        id=vnode_pb2.StepId(network_id=network.network_id, epoch=term, step=step),
+        id=vnode_pb2.StepId(network_id=network.network_id, term=term, step=step),
         vnode=vnode,
-        held=orchestrator_pb2.Held(loss=1.0, samples=4),
+        held=orchestrator_pb2.GradientsHeld(loss=1.0, samples=4),
     )
 
 
@@ -561,7 +561,7 @@ async def test_submission_is_idempotent(tmp_path: Path) -> None:
         )
         asked = len([call for call in swarm.sent_calls if call.method == "PNode/Allocate"])
         reply = await swarm.ask("a", request)
-        assert reply.epoch == 1
+        assert reply.term == 1
         assert len(reply.locations) == 6
         assert len([call for call in swarm.sent_calls if call.method == "PNode/Allocate"]) == asked
         with pytest.raises(UsageError, match="exists already"):
@@ -609,7 +609,7 @@ async def test_superseded_orchestrator_commits_nothing(tmp_path: Path) -> None:
         history = await swarm.log_of(network.network_id)
         assert claims_of(history) == [1, 2, 3]  # b abandons term 2; a successor claims 3
         commits = [parse_entry(entry).commit for entry in history.entries]
-        assert {commit.epoch for commit in commits if commit.states} == {3}
+        assert {commit.term for commit in commits if commit.states} == {3}
         trained = await train(session, network, STEPS + 1, first=STEPS + 1)
         assert trained.digest == plain(STEPS + 1)[0]
 
@@ -647,9 +647,9 @@ async def test_state_directory_holds_the_log_and_states_instead_of_peers(
         trained = await train(session, network, STEPS)
         assert len(killed) == 1
         assert trained.digest == plain(STEPS)[0]
-        asked = "Keeper/ListLogs"  # used for networks that are not in the DHT
+        asked = "LogReplica/ListLogs"  # used for networks that are not in the DHT
         sent = [call.method for call in swarm.sent_calls if call.method != asked]
-        assert not [method for method in sent if method.startswith(("Keeper/", "Blob/Put"))]
+        assert not [method for method in sent if method.startswith(("LogReplica/", "Blob/Put"))]
         history = History(network.network_id)
         for entry in open_store(f"file://{shared}").read(network.network_id):
             assert history.add(entry) == ""

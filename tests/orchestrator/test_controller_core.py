@@ -48,15 +48,15 @@ def test_first_claim_has_all_that_a_successor_needs() -> None:
 def test_dead_log_replica_is_replaced_although_a_plan_lists_it_as_alive() -> None:
     one = ready(hosts=(B, D))
     [entry] = one.entries()
-    assert B in entry.keepers
+    assert B in entry.log_replicas
     one.hosts.remove(B)
     one.feed(m.MemberGone(B, "has failed"))  # `one.alive`, which plans use, lags behind
     assert one.core.network.phase is Phase.READY
-    assert B not in one.entries()[-1].keepers
+    assert B not in one.entries()[-1].log_replicas
     one.feed(m.MemberJoined(B))
     one.hosts = [C]
     one.feed(m.MemberGone(D, "has failed"))
-    assert D not in one.entries()[-1].keepers
+    assert D not in one.entries()[-1].log_replicas
 
 
 def test_owner_limits_are_enforced_and_reported() -> None:
@@ -146,7 +146,7 @@ def test_controller_waits_for_a_lost_quorum() -> None:
     one.feed(m.MemberJoined(gone[0]))
     one.run(400.0)
     assert len(one.entries()) == 2
-    assert not {*gone[1:]} & {*one.entries()[-1].keepers}
+    assert not {*gone[1:]} & {*one.entries()[-1].log_replicas}
 
 
 def test_idle_network_adds_log_replicas_when_peers_join() -> None:
@@ -157,9 +157,11 @@ def test_idle_network_adds_log_replicas_when_peers_join() -> None:
         one.alive.append(peer)
         one.feed(m.MemberJoined(peer, member(peer)))
     one.run(one.now + MORE_LOG_REPLICAS_S - 1)
-    assert [len(entry.keepers) for entry in one.entries()] == [3]  # the new peers may leave again
+    assert [len(entry.log_replicas) for entry in one.entries()] == [
+        3
+    ]  # the new peers may leave again
     one.run(one.now + 10 * MORE_LOG_REPLICAS_S)
-    assert [len(entry.keepers) for entry in one.entries()] == [3, LOG_REPLICAS]
+    assert [len(entry.log_replicas) for entry in one.entries()] == [3, LOG_REPLICAS]
     assert one.core.network.phase is Phase.READY
 
 

@@ -27,7 +27,7 @@ def fed_again(swarm: MemorySwarm) -> list[int]:
     """The steps for which the feeder sent data more than once."""
     sent_calls = [call.request for call in swarm.sent_calls if call.method == "VNode/Train"]
     fed = [call.id.step for call in sent_calls if call.id.attempt and call.source in ("x", "y")]
-    assert not [call for call in sent_calls if call.id.epoch > 1]
+    assert not [call for call in sent_calls if call.id.term > 1]
     return sorted(dict.fromkeys(fed))
 
 

@@ -108,7 +108,7 @@ def signed_by(name: str, **changes: Any) -> Callable[[str], list[common_pb2.Sign
             "network_id": NETWORK,
             "vnode": "fc1",
             "host": host,
-            "epoch": 1,
+            "term": 1,
         } | changes
         payload = records_pb2.Allocation(**fields).SerializeToString()
         return [keypair_of(name).sign(ACCEPTANCE, payload)]
@@ -122,7 +122,7 @@ FORGERIES: dict[str, Callable[[str], list[common_pb2.Signed]]] = {
     "unsigned": lambda host: [common_pb2.Signed(payload=b"", public_key=bytes(32))],
     "another VNode": signed_by("b", vnode="act"),
     "another network": signed_by("b", network_id="f" * 32),
-    "another epoch": signed_by("b", epoch=9),
+    "another epoch": signed_by("b", term=9),
     "another host": signed_by("b", host="12D3KooW"),
     "no allocation": lambda host: [keypair_of("b").sign(ACCEPTANCE, b"\xff\xff\xff")],
     "twice": lambda host: signed_by("b")(host) * 2,

@@ -63,9 +63,7 @@ def test_owner_host_limit_includes_replicas() -> None:
 def test_remote_layer_is_replicated_only_on_hosts_with_a_gateway() -> None:
     far = {"id": "act", "type": "HivemindExpert", "config": {"uid": "ffn.0"}}
     graph = small_graph(replicas=2, nodes=[_nodes()[0], far, *_nodes()[2:]])
-    hosts = [
-        replace(host(name), neighbours=("hivemind",) if name in "ac" else ()) for name in "abc"
-    ]
+    hosts = [replace(host(name), gateways=("hivemind",) if name in "ac" else ()) for name in "abc"]
     current = dict.fromkeys(graph.vnodes(), "a")
     chosen = add_replicas(graph, hosts, current, current={})
     assert chosen["act"] == ("a", "c")
@@ -285,7 +283,7 @@ def test_local_network_rolls_back_when_its_feeder_leaves() -> None:
     assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 4)
     swarm.feed(m.FeederConnected(2, D))
     ready = swarm.notified("ready")[-1]
-    assert (ready.epoch, ready.step) == (2, 4)
+    assert (ready.term, ready.step) == (2, 4)
     swarm.steps(5, 8)
     assert swarm.core.network.committed_step == 8
 

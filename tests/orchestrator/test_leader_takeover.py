@@ -45,7 +45,7 @@ Answer = Callable[[CallHost], HostReplied | HostFailed]
 
 
 def holds(asked: CallHost) -> HostReplied:
-    return HostReplied(asked, LeaseReply(epoch=3))
+    return HostReplied(asked, LeaseReply(term=3))
 
 
 def denies(asked: CallHost) -> HostFailed:

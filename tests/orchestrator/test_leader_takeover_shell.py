@@ -43,7 +43,7 @@ def of(method: str, step: int = 0) -> Where:
             return bool(request.step == step)
         if step and method == "Orchestrator/Report":
             return bool(request.id.step == step)
-        if step and method == "Keeper/Accept":
+        if step and method == "LogReplica/Accept":
             return bool(parse_entry(request.entry).commit.step == step)
         return True
 
@@ -54,9 +54,9 @@ def of(method: str, step: int = 0) -> Where:
 DEATHS: dict[str, tuple[Where, str]] = {
     "a step is reported": (of("Orchestrator/Report", 5), "to"),
     "it saves": (of("VNode/Save", 6), "source"),
-    "it asks keepers to promise": (of("Keeper/Prepare"), "source"),
-    "it commits": (of("Keeper/Accept", 6), "source"),
-    "it tells what is decided": (of("Keeper/Learn"), "source"),
+    "it asks keepers to promise": (of("LogReplica/Prepare"), "source"),
+    "it commits": (of("LogReplica/Accept", 6), "source"),
+    "it tells what is decided": (of("LogReplica/Learn"), "source"),
     "it lets states go": (of("Blob/Retain"), "source"),
     "it renews leases": (of("PNode/Heartbeat"), "source"),
 }
@@ -103,7 +103,7 @@ async def test_dead_orchestrator_is_replaced(tmp_path: Path, death: str, moment:
         assert (await session.status(again)).taken_over
 
 
-@pytest.mark.parametrize("point", ["PNode/Allocate", "Keeper/Prepare", "Keeper/Accept"])
+@pytest.mark.parametrize("point", ["PNode/Allocate", "LogReplica/Prepare", "LogReplica/Accept"])
 @pytest.mark.more
 async def test_successor_that_dies_during_takeover_is_replaced(tmp_path: Path, point: str) -> None:
     async with MemorySwarm(tmp_path, "abcdefg") as swarm:

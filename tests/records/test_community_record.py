@@ -10,8 +10,8 @@ from p2pnet.errors import MalformedError
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import issue
 from p2pnet.records.manifest import open_manifest
-from p2pnet.records.policy import OPEN_SWARM, open_policy
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.records.policy import SWARM_POLICY, open_policy
+from p2pnet.v1.gossip_pb2 import MemberRecord
 from p2pnet.v1.records_pb2 import Manifest
 
 STRANGER = KeyPair.from_seed(b"s" * 32)
@@ -71,7 +71,7 @@ def test_invalid_terms_are_refused(changes):
     [
         {"any_orchestrator": True},
         {"orchestrators": []},
-        {"keepers": NODES[1:3]},
+        {"log_replicas": NODES[1:3]},
         {"state_url": "file:///states"},
     ],
 )
@@ -84,7 +84,7 @@ def test_a_client_reads_the_community_that_its_node_reports():
     data = CLUB.charter.signed.SerializeToString(deterministic=True)
     assert open_policy(CLUB.community_id, data).trusted == CLUB.trusted
     assert open_policy(CLUB.community_id, b"") == Community(CLUB.community_id)
-    assert open_policy("", b"") is OPEN_SWARM
+    assert open_policy("", b"") is SWARM_POLICY
 
 
 def test_ended_network_stays_ended_when_the_same_nodes_are_trusted_again():
@@ -96,14 +96,14 @@ def test_ended_network_stays_ended_when_the_same_nodes_are_trusted_again():
 
 
 def test_a_community_answers_every_question_itself():
-    questions = [name for name in dir(OPEN_SWARM) if not name.startswith("_")]
-    assert not isinstance(CLUB, type(OPEN_SWARM))
+    questions = [name for name in dir(SWARM_POLICY) if not name.startswith("_")]
+    assert not isinstance(CLUB, type(SWARM_POLICY))
     assert [name for name in questions if not hasattr(CLUB, name)] == []
 
 
 def test_who_may_store_in_each_kind_of_swarm():
     trusted, volunteer, outsider = (
-        Advert(peer_id=peer_id, capabilities={"hosting": True, "community": joined})
+        MemberRecord(peer_id=peer_id, capabilities={"hosting": True, "community": joined})
         for peer_id, joined in (
             (NODES[0], CLUB.community_id),
             (NODES[5], CLUB.community_id),
@@ -112,13 +112,13 @@ def test_who_may_store_in_each_kind_of_swarm():
     )
     members = trusted, volunteer, outsider
     assert list(filter(CLUB.may_store, members)) == [trusted]
-    assert list(filter(OPEN_SWARM.may_store, members)) == [outsider]
+    assert list(filter(SWARM_POLICY.may_store, members)) == [outsider]
 
 
 def test_an_open_swarm_finds_a_communitys_network_but_does_not_run_it():
-    assert not OPEN_SWARM.why_ended(manifest())
-    assert "has not joined" in OPEN_SWARM.why_not_run(manifest())
-    assert not OPEN_SWARM.why_not_run(manifest(community=""))
+    assert not SWARM_POLICY.why_ended(manifest())
+    assert "has not joined" in SWARM_POLICY.why_not_run(manifest())
+    assert not SWARM_POLICY.why_not_run(manifest(community=""))
     assert not CLUB.why_not_run(manifest())
 
 
@@ -128,7 +128,7 @@ def test_only_a_governor_reads_the_states_of_only_an_ended_network_without_its_l
     assert not CLUB.may_continue(ended, [STRANGER.peer_id])
     assert not CLUB.may_continue(manifest(), governor)
     assert not CLUB.may_continue(manifest(STRANGER, orchestrators=NODES[2:4]), governor)
-    assert not OPEN_SWARM.may_continue(ended, governor)
+    assert not SWARM_POLICY.may_continue(ended, governor)
 
 
 def test_only_the_communitys_own_network_ends_its_predecessors():
@@ -136,4 +136,4 @@ def test_only_the_communitys_own_network_ends_its_predecessors():
     assert CLUB.ended_by(manifest(predecessors=earlier)) == earlier
     assert not CLUB.ended_by(manifest(STRANGER, predecessors=earlier))
     assert not Community(CLUB.community_id).ended_by(manifest(predecessors=earlier))
-    assert not OPEN_SWARM.ended_by(manifest(predecessors=earlier))
+    assert not SWARM_POLICY.ended_by(manifest(predecessors=earlier))

@@ -46,7 +46,7 @@ STORED_COMPARISON = base64.b64decode(
 def descriptor(shapes: tuple[list[int], ...] = ARRAYS, **fields: object) -> Dataset:
     columns = [Column(dtype="uint8", shape=shape) for shape in shapes]
     return Dataset(
-        owner=OWNER.public_key, samples=1, part_samples=1, parts=[bytes(32)], columns=columns,
+        owner=OWNER.public_key, samples=1, shard_samples=1, shards=[bytes(32)], columns=columns,
         **fields,
     )  # fmt: skip
 
@@ -200,7 +200,7 @@ def test_contributed_example_keeps_the_time_when_it_was_saved(origin: bytes) -> 
 def test_equal_samples_have_the_digests_that_they_had_in_0_6() -> None:
     """Charters and resumed runs recognize data by its shards, since each upload has a new id."""
     tokens = token_shards.describe(write_samples([([1, 2, 3], None)], 4))
-    assert tokens.parts[0].hex().startswith("6cc8d21b46bf04c8")
+    assert tokens.shards[0].hex().startswith("6cc8d21b46bf04c8")
     records = content_json(*ProgramRecords([{"text": "a"}]).stored())
     assert records["digest"].startswith("1b7cbc446fd09ae2")
 

@@ -216,7 +216,7 @@ def test_non_canonical_manifest_is_refused() -> None:
     ("fields", "error"),
     [
         ({"author": STRANGER}, ForgedError),
-        ({"epoch": 2}, ForgedError),
+        ({"term": 2}, ForgedError),
         ({"name": "letters"}, ForgedError),
         ({"network_id": "00" * 16}, ForgedError),
         ({"name": "x" * 65}, MalformedError),

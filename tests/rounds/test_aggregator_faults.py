@@ -20,7 +20,7 @@ from p2pnet.rounds.host.round_trainer import RoundTrainer
 from p2pnet.rounds.rounds import ROUND_STALL_S
 from p2pnet.rounds.timings import SILENT_PEER_S
 from p2pnet.storage.blob_store import NoRoomError
-from p2pnet.v1.pnode_pb2 import Unit
+from p2pnet.v1.pnode_pb2 import UpdateReport
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -105,14 +105,16 @@ async def test_committed_updates_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with community(tmp_path, "a", "xy") as swarm:
-        units: list[Any] = []
-        tamper(monkeypatch, swarm["a"], lambda request, _: units or units.extend(request.units))
+        reports: list[Any] = []
+        tamper(
+            monkeypatch, swarm["a"], lambda request, _: reports or reports.extend(request.reports)
+        )
         await start(swarm)
         await swarm.until(lambda: len(swarm.emitted("round_over")) >= 2)
-        assert len(units) > 1
-        for signed in units:
+        assert len(reports) > 1
+        for signed in reports:
             assert not await swarm["a"].blobs.local.has(
-                Unit.FromString(signed.payload).update.digest
+                UpdateReport.FromString(signed.payload).update.digest
             )
 
 

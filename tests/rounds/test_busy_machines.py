@@ -68,7 +68,7 @@ async def test_a_false_first_update_is_not_free_with_other_rounding(tmp_path, mo
 
         def round_differently(request, reply):
             reply.fingerprint = "other"
-            resign(swarm["z"], reply.unit, lambda unit: setattr(unit, "fingerprint", "other"))
+            resign(swarm["z"], reply.report, lambda report: setattr(report, "fingerprint", "other"))
 
         cheat(swarm["z"])
         tamper(monkeypatch, swarm["z"], round_differently)
@@ -212,9 +212,9 @@ async def test_a_trainer_that_is_used_again_gives_the_same_bits(tmp_path, monkey
     async def twice(loop, start, peer, data, assignment, progress):
         reused, _ = await train(loop, start, peer, data, assignment, Progress())
         loop.release()
-        update, unit = await train(loop, start, peer, data, assignment, progress)
+        update, report = await train(loop, start, peer, data, assignment, progress)
         compared.append(update == reused)
-        return update, unit
+        return update, report
 
     monkeypatch.setattr(InnerLoop, "train", twice)
     monkeypatch.setattr(JobView, "plans_gradients", property(lambda job: job.after % 2 == 0))

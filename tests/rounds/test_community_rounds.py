@@ -70,7 +70,9 @@ async def test_volunteers_gain_standing_and_talk_only_to_trusted_nodes(
         assert await standings(swarm, network) == {
             **dict.fromkeys("ab", "trusted"), **dict.fromkeys("xyz", "standing")
         }  # fmt: skip
-        assert not any(each.units or each.over or each.inspect or each.keep_work for each in asked)
+        assert not any(
+            each.reports or each.over or each.inspect or each.keep_work for each in asked
+        )
         assert not any(each.replay.update.digest or each.replay.loss for each in asked)
         log = await swarm.log_of(network.info.network_id)
         for entry in map(parse_entry, log.entries):
@@ -234,8 +236,8 @@ async def test_an_invented_fingerprint_costs_the_standing(
     async with community(tmp_path) as swarm:
         x = swarm["x"]
         cheat(x, "with-standing")
-        invent = lambda unit: setattr(unit, "fingerprint", "mine")  # noqa: E731
-        tamper(monkeypatch, x, lambda _, reply: resign(x, reply.unit, invent))
+        invent = lambda report: setattr(report, "fingerprint", "mine")  # noqa: E731
+        tamper(monkeypatch, x, lambda _, reply: resign(x, reply.report, invent))
         network = await start_job(swarm)
         await assert_job_succeeds(swarm, network)
         row = (await rows(swarm, network))["x"]
@@ -256,19 +258,19 @@ async def test_machines_that_round_differently_agree(tmp_path: Path) -> None:
 
 
 def _stalls(node: Node, request: Request, reply: Reply) -> None:
-    reply.ClearField("unit")
+    reply.ClearField("report")
 
 
 def _withholds(node: Node, request: Request, reply: Reply) -> None:
-    resign(node, reply.unit, lambda unit: setattr(unit.update, "digest", bytes(32)))
+    resign(node, reply.report, lambda report: setattr(report.update, "digest", bytes(32)))
 
 
 def _chooses_its_share(node: Node, request: Request, reply: Reply) -> None:
-    resign(node, reply.unit, lambda unit: setattr(unit, "samples", unit.samples + 1))
+    resign(node, reply.report, lambda report: setattr(report, "samples", report.samples + 1))
 
 
 def _overflows(node: Node, request: Request, reply: Reply) -> None:
-    resign(node, reply.unit, lambda unit: setattr(unit, "loss", 1e308))
+    resign(node, reply.report, lambda report: setattr(report, "loss", 1e308))
 
 
 def _fails(node: Node, request: Request, reply: Reply) -> None:
@@ -312,17 +314,19 @@ async def test_a_bad_verifier_costs_the_author_nothing(
     async with community(tmp_path) as swarm:
         x = swarm["x"]
 
-        def guess(unit: pnode_pb2.Unit) -> None:  # an update that it has, of other samples
-            unit.update.CopyFrom(own[-1].update)
+        def guess(
+            report: pnode_pb2.UpdateReport,
+        ) -> None:  # an update that it has, of other samples
+            report.update.CopyFrom(own[-1].update)
 
         def change(request: Request, reply: Reply) -> None:
-            if reply.unit.payload:
-                own.append(pnode_pb2.Unit.FromString(reply.unit.payload))
+            if reply.report.payload:
+                own.append(pnode_pb2.UpdateReport.FromString(reply.report.payload))
             if fault == "stalls":
                 reply.ClearField("repeated")
             resign(x, reply.repeated, guess)
 
-        own: list[pnode_pb2.Unit] = []
+        own: list[pnode_pb2.UpdateReport] = []
         tamper(monkeypatch, x, change)
         ring = {"y": "x", "z": "y", "x": "z"}
         ids = {swarm[author].peer_id: (swarm[by].peer_id,) for author, by in ring.items()}

@@ -123,8 +123,8 @@ def miscount(
     """Makes a node count one more answer in every inner loop."""
 
     def change(request: Request, reply: Reply) -> None:
-        for signed in (reply.unit, reply.repeated) if is_broken() else ():
-            resign(node, signed, lambda unit: setattr(unit, "answers", unit.answers + 1))
+        for signed in (reply.report, reply.repeated) if is_broken() else ():
+            resign(node, signed, lambda report: setattr(report, "answers", report.answers + 1))
 
     tamper(monkeypatch, node, change)
 
@@ -225,12 +225,12 @@ async def test_software_that_is_declared_after_the_assignment_never_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with community(tmp_path, "a", "xy") as swarm:
-        invent = lambda unit: setattr(unit, "software", "mine")  # noqa: E731
+        invent = lambda report: setattr(report, "software", "mine")  # noqa: E731
         x = swarm["x"]
         tamper(
             monkeypatch,
             x,
-            lambda asked, reply: asked.has_standing and resign(x, reply.unit, invent),
+            lambda asked, reply: asked.has_standing and resign(x, reply.report, invent),
         )
         await train(await submitted(swarm, **ROUNDS, hosts_min=1))
         assert "x" not in "".join(counted(swarm))
@@ -245,9 +245,9 @@ async def test_a_verifier_that_rounds_differently_once_keeps_its_standing(
     async with community(tmp_path, "a", "xy") as swarm:
         x, y, tasks = swarm["x"], swarm["y"], list[bytes]()
 
-        def diverge(unit: pnode_pb2.Unit) -> None:
-            tasks.extend({unit.base} - {*tasks})
-            unit.fingerprint, unit.loss = "other", 2 * unit.loss
+        def diverge(report: pnode_pb2.UpdateReport) -> None:
+            tasks.extend({report.start_digest} - {*tasks})
+            report.fingerprint, report.loss = "other", 2 * report.loss
 
         tamper(monkeypatch, x, lambda _, reply: resign(x, reply.repeated, diverge))
         drawn = {y.peer_id: (x.peer_id,), x.peer_id: (y.peer_id,)}

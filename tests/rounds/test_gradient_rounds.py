@@ -13,7 +13,7 @@ from community_rounds import cheat, counted, quarantined
 from objective_jobs import GRPO, imported, last_score, pairs, prompts
 from packed_network import batch
 from packed_rounds import Rounds, committed, positions_in, slow_down, texts
-from planner_inputs import AFTER, BATCH, begin, ledger, peers, unit
+from planner_inputs import AFTER, BATCH, begin, ledger, peers, report
 from rounding_emulation import emulate_rounding
 from tiny_language import CONTEXT, language_graph
 from virtual_time import InlineCompute
@@ -186,14 +186,14 @@ def test_a_stragglers_samples_go_to_the_others() -> None:
     for after in range(AFTER, AFTER + 4):
         shares = list(begin(rounds, after, peers(4)).values())[after == AFTER :]
         trained += [at for each in shares for some in each.positions for at in some]
-        assert rounds.conclude(list(map(unit, shares)), {}) == after + 1
+        assert rounds.conclude(list(map(report, shares)), {}) == after + 1
     assert sorted(trained) == list(range(4 * BATCH))
 
 
 def test_the_next_plan_uses_the_measured_lengths() -> None:
     rounds = ledger(4, ONE_STEP, keeps_work=False)
     rounds.measured([10] * 4 * BATCH)
-    rounds.conclude(list(map(unit, begin(rounds, AFTER, peers(2)).values())), {})
+    rounds.conclude(list(map(report, begin(rounds, AFTER, peers(2)).values())), {})
     assert rounds.upcoming == list(range(BATCH, 4 * BATCH))
     rounds.measured([10] * (BATCH - 1) + [70])
     plan = begin(rounds, AFTER + 1, peers(2))

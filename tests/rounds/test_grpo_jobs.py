@@ -125,12 +125,14 @@ async def test_a_forger_is_quarantined(
                 group.replies[group.rewards.index(max(group.rewards))].tokens[0] = 7
             return weighted(self, graph, groups)
 
-        def boast(unit: Any) -> None:
-            unit.rollouts.groups_without_signal += forged == "totals" and unit.assignment.span > 1
+        def boast(report: Any) -> None:
+            report.rollouts.groups_without_signal += (
+                forged == "totals" and report.assignment.span > 1
+            )
 
         monkeypatch.setattr(InnerLoop, "train", train_as)
         monkeypatch.setattr(grpo.Grpo, "weighted", forge)
-        tamper(monkeypatch, swarm["z"], lambda _, reply: resign(swarm["z"], reply.unit, boast))
+        tamper(monkeypatch, swarm["z"], lambda _, reply: resign(swarm["z"], reply.report, boast))
         for node in swarm.nodes.values():
             slow_down(node, 0.5)
         adapter = await base.adapter(2, lr=0.005, rounds=4)
@@ -198,14 +200,14 @@ async def test_rollouts_depend_only_on_the_rounds_weights(
     train, totals = InnerLoop.train, []
 
     async def repeated(self: InnerLoop, start: RoundStart, *given: Any) -> Any:
-        update, unit = await train(self, start, *given[:3])
+        update, report = await train(self, start, *given[:3])
         others = (await train(self, replace(start, terms=NO_TERMS), *given[:3]))[1]
         moved = apply_outer_step(start.graph, start.states, {"": (1, update)}, 1)[0]
         for unperturbed in (start.states, None):
             changed = replace(start, states=moved, unperturbed=unperturbed)
-            totals.append((await train(self, changed, *given[:3]))[1].rollouts == unit.rollouts)
-        totals.append(others.rollouts == unit.rollouts)
-        return update, unit
+            totals.append((await train(self, changed, *given[:3]))[1].rollouts == report.rollouts)
+        totals.append(others.rollouts == report.rollouts)
+        return update, report
 
     monkeypatch.setattr(InnerLoop, "train", repeated)
     async with imported(tmp_path) as (_, base):

@@ -51,8 +51,8 @@ async def test_all_peers_contribute_pseudo_gradients_to_each_commit(tmp_path: Pa
         commit = (await swarm.log_of(network.info.network_id)).commit
         assert commit is not None
         signed = await MemorySession(swarm, "owner").fetch(commit.journal, "")
-        units = StepJournal.FromString(signed).units
-        assert sorted(peer_id_of(unit.public_key) for unit in units) == everybody
+        reports = StepJournal.FromString(signed).reports
+        assert sorted(peer_id_of(report.public_key) for report in reports) == everybody
         rows = epochs_json(status)
         assert [row["epoch"] for row in rows] == [1, 2, 3, 4]
         assert rows[-1]["loss"] < rows[0]["loss"]
@@ -104,7 +104,7 @@ async def test_non_orchestrator_cannot_cancel_a_round(tmp_path: Path) -> None:
         await swarm.until(lambda: bool(swarm.emitted("round_begun")))
         history = await swarm.log_of(network.info.network_id)
         request = RoundRequest(
-            manifest=history.manifest, keepers=history.log_replicas, after_step=999, steps=1
+            manifest=history.manifest, log_replicas=history.log_replicas, after_step=999, steps=1
         )
         for _ in range(9):
             reply = await swarm.ask("d", request, by="stranger")

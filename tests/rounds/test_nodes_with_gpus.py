@@ -206,10 +206,10 @@ async def test_a_trusted_node_with_a_gpu_uses_its_cpu_only_for_grpo(
     tmp_path: Path, add_gpu: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def noted(self: InnerLoop, *given: Any) -> Any:
-        update, unit = await inner_loop(self, *given)
+        update, report = await inner_loop(self, *given)
         if self._compute is compute:
-            used.add((self.device, unit.fingerprint == volunteer.fingerprint))
-        return update, unit
+            used.add((self.device, report.fingerprint == volunteer.fingerprint))
+        return update, report
 
     used: set[tuple[str, bool]] = set()
     inner_loop = InnerLoop.train

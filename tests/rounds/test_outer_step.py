@@ -170,7 +170,7 @@ def test_statistics_are_averaged() -> None:
 def test_inner_loop_depends_on_weights_samples_and_peer_id() -> None:
     here = states(0)
 
-    def unit(peer: str) -> bytes:
+    def report(peer: str) -> bytes:
         graph = local_graph(GRAPH, peer, 6)
         trainer = LocalTrainer(graph, here, 0)
         for step in range(GRAPH.rounds):
@@ -178,8 +178,8 @@ def test_inner_loop_depends_on_weights_samples_and_peer_id() -> None:
             trainer.step([{"x": x, TARGET: y}])
         return encode_pseudo_gradient(graph, here, trainer.states(), 6)
 
-    assert unit("a") == unit("a")
-    assert unit("a") != unit("b")  # different rounding noise
+    assert report("a") == report("a")
+    assert report("a") != report("b")  # different rounding noise
 
 
 @pytest.mark.parametrize(("warmup", "beta"), [(0, 0.9), (2, 0.5), (6, 2 / 3), (30, 0.9)])

@@ -59,11 +59,11 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> Counter[int]:
     """How often each position of the job is in a committed update."""
     found, commit = Counter[int](), RoundStrategy._commit_rounds
 
-    def noted(self: RoundStrategy, ledger: Any, units: Any, *more: Any):
-        for unit in opened([unit for each in units.values() for unit in each]):
-            for each in first(assignment_of(unit).positions, samples_of(unit)):
+    def noted(self: RoundStrategy, ledger: Any, reports: Any, *more: Any):
+        for report in opened([report for each in reports.values() for report in each]):
+            for each in first(assignment_of(report).positions, samples_of(report)):
                 found.update(each)
-        commit(self, ledger, units, *more)
+        commit(self, ledger, reports, *more)
 
     monkeypatch.setattr(RoundStrategy, "_commit_rounds", noted)
     monkeypatch.setattr(audit, "ComputePool", InlineCompute)
@@ -97,7 +97,7 @@ async def test_half_train_while_the_others_verify(
 
         def look(request: Request, reply: Reply) -> None:
             starts.update((each.base, each) for each in request.starts)
-            replays.add(pnode_pb2.Unit.FromString(reply.repeated.payload).update.digest)
+            replays.add(pnode_pb2.UpdateReport.FromString(reply.repeated.payload).update.digest)
 
         tamper(monkeypatch, swarm["x"], look)
         network = await start(swarm)
@@ -160,7 +160,7 @@ async def test_a_false_update_that_ruins_the_next_round_blames_nobody_else(
         forged_at, failed, missed = list[int](), set[str](), set[str]()
 
         def overflow(name: str, request: Request, reply: Reply) -> None:
-            if name == "x" and request.has_standing and reply.HasField("unit"):
+            if name == "x" and request.has_standing and reply.HasField("report"):
                 forged_at.append(request.after_step)
             is_ruined = forged_at and request.after_step > forged_at[0] and not quarantined(swarm)
             if is_ruined and request.HasField("assignment"):
@@ -219,7 +219,7 @@ async def test_an_unstable_job_blames_nobody(
 
         def round_differently(request: Request, reply: Reply) -> None:
             reply.fingerprint = "other"
-            resign(x, reply.unit, lambda unit: setattr(unit, "fingerprint", "other"))
+            resign(x, reply.report, lambda report: setattr(report, "fingerprint", "other"))
 
         tamper(monkeypatch, x, round_differently)
         network = await start(swarm)

@@ -74,8 +74,8 @@ async def test_64_peers_train_a_batch_each(tmp_path: Path, committed: Rounds) ->
         network = await packed(swarm, rounds={"steps": 2}, cut_every=2)
         await network.begin_job(data(64 * 2 * BATCH), batch_size=BATCH)
         assert (await ended(network))["state"] == DONE
-        (units,) = committed
-        assert [(unit.steps, unit.samples) for unit in units.values()] == [(2, BATCH)] * 64
+        (reports,) = committed
+        assert [(report.steps, report.samples) for report in reports.values()] == [(2, BATCH)] * 64
 
 
 async def test_slow_peer_contributes_the_steps_that_it_has_done(
@@ -112,7 +112,7 @@ async def test_failure_loses_no_other_peers_work(
         (swarm.freeze if who == "suspended" else swarm.kill)(failed)
         assert (await ended(network))["state"] == DONE
         assert positions_in(committed) == list(range(72))
-        own = [units[swarm["b"].peer_id].steps for units in committed]
+        own = [reports[swarm["b"].peer_id].steps for reports in committed]
         assert swarm["b"].host.compute.steps == sum(own)
 
 

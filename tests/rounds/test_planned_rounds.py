@@ -61,7 +61,7 @@ async def test_train_says_what_would_make_it_faster(tmp_path: Path, committed: R
 
 @pytest.mark.parametrize("bounds", [[3], [5, 3], range(2 * UNTRAINED_MAX + 2)])
 def test_commit_with_invalid_ranges_is_refused(bounds: list[int]) -> None:
-    commit = log_pb2.Commit(epoch=1, states={"a": {"digest": bytes(32)}})
+    commit = log_pb2.Commit(term=1, states={"a": {"digest": bytes(32)}})
     _check_commit(commit)
     commit.untrained.extend(bounds)
     with pytest.raises(MalformedError, match="untrained samples"):

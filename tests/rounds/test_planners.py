@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from planner_inputs import AFTER, AUTO, BATCH, GRAPH, begin, ledger, peers, unit
+from planner_inputs import AFTER, AUTO, BATCH, GRAPH, begin, ledger, peers, report
 from tiny_language import CONTEXT, language_graph
 
 from p2pnet.errors import MalformedError
@@ -30,7 +30,7 @@ def plans(steps: int, speeds: Mapping[str, float]) -> Iterator[Assignments]:
     rounds, step = ledger(steps), AFTER
     while step < AFTER + steps:
         yield (plan := begin(rounds, step, speeds))
-        step = rounds.conclude(list(map(unit, plan.values())), speeds)
+        step = rounds.conclude(list(map(report, plan.values())), speeds)
 
 
 @pytest.mark.parametrize("number", [1, 2, 9, 64])
@@ -38,7 +38,7 @@ def test_each_peer_adds_a_batch_to_a_step_of_a_long_job(number: int) -> None:
     rounds = ledger(30 * 64 * 9 * 10)
     plan = begin(rounds, AFTER, peers(number))
     assert [(each.steps, each.samples) for each in plan.values()] == [(30, BATCH)] * number
-    assert rounds.conclude(list(map(unit, plan.values())), peers(number)) == AFTER + 30 * number
+    assert rounds.conclude(list(map(report, plan.values())), peers(number)) == AFTER + 30 * number
     assert [plan["p0"].step_of(inner) for inner in (0, 29)] == [1, 1 + 29 * number]
 
 
@@ -75,13 +75,13 @@ def test_samples_that_were_not_trained_are_assigned_again(seed: int) -> None:
         plan = begin(rounds, step, speeds)
         assert all(plan[peer] == ahead[peer] for peer in ahead if peer in speeds)
         done = {p: rng.choice((0, rng.randint(1, a.steps), a.steps)) for p, a in plan.items()}
-        units = [unit(plan[peer], done[peer]) for peer in plan if done[peer]]
-        assert all(rounds.accepts(plan[p], unit(plan[p], done[p])) for p in plan)
-        if units:
+        reports = [report(plan[peer], done[peer]) for peer in plan if done[peer]]
+        assert all(rounds.accepts(plan[p], report(plan[p], done[p])) for p in plan)
+        if reports:
             for peer, each in plan.items():
                 for positions in first(each.positions, each.samples_in(done[peer])):
                     trained.update(positions)
-            step, ahead = rounds.conclude(units, speeds), rounds.ahead(speeds)
+            step, ahead = rounds.conclude(reports, speeds), rounds.ahead(speeds)
     assert set(trained.values()) == {1}
     assert len(trained) > (steps - 3) * BATCH  # a round advances a step even with fewer samples
 
@@ -100,16 +100,16 @@ def test_takeovers_neither_skip_nor_repeat_samples(graph: CompiledGraph, seed: i
     while step < AFTER + steps:
         speeds = {peer: rng.uniform(1, 9) for peer in peers(8) if rng.random() < 0.8}
         given = Conditions(len(speeds), len(speeds), speed=5.0)
-        plan, units = begin(rounds, step, speeds, given), []
+        plan, reports = begin(rounds, step, speeds, given), []
         for peer in rng.sample(sorted(plan), len(plan)):
             loop = kept.get(peer, plan[peer])
             done = (
                 loop.steps if rounds.plan.is_last else rng.randint(loop.steps // 2 + 1, loop.steps)
             )
-            if rounds.accepts(plan[peer], unit(loop, done)):
-                units.append(unit(loop, done))
+            if rounds.accepts(plan[peer], report(loop, done)):
+                reports.append(report(loop, done))
                 trained.update(at for r in first(loop.positions, loop.samples_in(done)) for at in r)
-        step, kept = rounds.conclude(units, speeds), {}
+        step, kept = rounds.conclude(reports, speeds), {}
         if rng.random() < 0.5:
             rounds, kept = ledger(steps, graph, commit_of(rounds, step)), rounds.ahead(speeds)
     assert trained == Counter(range(steps * BATCH))
@@ -129,13 +129,15 @@ def test_too_many_ranges_are_recorded_without_their_smallest_gaps() -> None:
 
 def test_copy_of_a_ledger_continues_independently() -> None:
     rounds = ledger(5000, AUTO)
-    units = list(map(unit, begin(rounds, AFTER, peers(3), Conditions(3, 3, speed=5.0)).values()))
+    reports = list(
+        map(report, begin(rounds, AFTER, peers(3), Conditions(3, 3, speed=5.0)).values())
+    )
     alone = copy.deepcopy(rounds)
-    step = rounds.conclude(units, peers(3))
+    step = rounds.conclude(reports, peers(3))
     following = copy.copy(rounds)
     plan = begin(following, step, peers(2), Conditions(2, 2, speed=1.0))
-    following.conclude(list(map(unit, plan.values())), peers(2))
-    assert rounds.conclude(units[1:], peers(3)) == alone.conclude(units[1:], peers(3)) < step
+    following.conclude(list(map(report, plan.values())), peers(2))
+    assert rounds.conclude(reports[1:], peers(3)) == alone.conclude(reports[1:], peers(3)) < step
     assert (rounds.untrained, rounds.ahead({})) == (alone.untrained, alone.ahead({}))
 
 
@@ -168,14 +170,14 @@ def test_planned_round_of_a_slow_model_still_trains_a_batch() -> None:
     rounds, step, samples = ledger(5, AUTO), AFTER, 0
     while step < AFTER + 5:
         (own,) = begin(rounds, step, peers(1), Conditions(speed=1e-4)).values()
-        step, samples = rounds.conclude([unit(own)], peers(1)), samples + count(own.positions)
+        step, samples = rounds.conclude([report(own)], peers(1)), samples + count(own.positions)
     assert (own.samples, samples) == (1, 5 * BATCH)
 
 
 def test_no_inner_step_is_beyond_the_schedule() -> None:
     rounds = ledger(20)
     plan = begin(rounds, AFTER, peers(8))
-    step = rounds.conclude([unit(plan["p0"], 1)], peers(8))  # less than a batch
+    step = rounds.conclude([report(plan["p0"], 1)], peers(8))  # less than a batch
     for each in begin(rounds, step, peers(8)).values():
         assert step + each.step_of(each.steps - 1) == AFTER + 20
 
@@ -210,11 +212,11 @@ def test_rounds_of_one_step_do_not_call_a_long_job_short(number: int, note: str)
 def test_other_samples_count_only_in_an_orchestrators_first_round() -> None:
     rounds, other = ledger(10_000), Assignment.of((range(4000, 4240),), 30, 30)
     plan = begin(rounds, AFTER, peers(1))
-    assert rounds.accepts(plan["p0"], unit(other))
+    assert rounds.accepts(plan["p0"], report(other))
     for wrong in (range(4000, 8000), range(79_900, 80_140)):
-        assert not rounds.accepts(plan["p0"], unit(Assignment.of((wrong,), 30, 30)))
-    plan = begin(rounds, rounds.conclude([unit(other)], peers(1)), peers(1))
-    assert not rounds.accepts(plan["p0"], unit(other))
+        assert not rounds.accepts(plan["p0"], report(Assignment.of((wrong,), 30, 30)))
+    plan = begin(rounds, rounds.conclude([report(other)], peers(1)), peers(1))
+    assert not rounds.accepts(plan["p0"], report(other))
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from p2pnet.data.token_samples import write_samples
 from p2pnet.rounds.algorithm.assignments import Assignment
 from p2pnet.rounds.algorithm.inner_loop import Progress
 from p2pnet.rounds.host.round_trainer import RoundTrainer
-from p2pnet.v1.pnode_pb2 import Unit
+from p2pnet.v1.pnode_pb2 import UpdateReport
 
 # Digests are compared where torch and the fingerprint are these, and metrics everywhere.
 MACHINE = "2.13.0+cpu", "41264360c763a407"
@@ -48,7 +48,7 @@ async def test_an_inner_loop_is_unchanged(
 ) -> None:
     # It crosses the end of an epoch, and of the warm-up.
     fixed = Assignment.of((range(10, 40),), 10, 3, 4) if optimizer else Assignment(10, 8)
-    found, train = asyncio.Future[tuple[bytes, Unit]](), RoundTrainer.train
+    found, train = asyncio.Future[tuple[bytes, UpdateReport]](), RoundTrainer.train
 
     async def instead(self: RoundTrainer, base: Any, *_: object) -> None:
         found.set_result(await train(self, base, "a peer", fixed, Progress()))
@@ -73,9 +73,9 @@ async def test_an_inner_loop_is_unchanged(
             warmup=2,
             seed=5,
         )
-        update, unit = await found
+        update, report = await found
     loss, answers, correct, digest = RECORDED[optimizer]
-    assert (unit.loss, unit.answers) == (pytest.approx(loss, rel=1e-4), answers)
-    assert abs(unit.correct - correct) <= 1
-    if (torch.__version__, unit.fingerprint) == MACHINE:
+    assert (report.loss, report.answers) == (pytest.approx(loss, rel=1e-4), answers)
+    assert abs(report.correct - correct) <= 1
+    if (torch.__version__, report.fingerprint) == MACHINE:
         assert sha256(update).hex()[:16] == digest

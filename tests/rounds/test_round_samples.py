@@ -33,8 +33,8 @@ def loaded(graph: CompiledGraph, data: Data, peer: str) -> tuple[OpenDataset, Da
     parts = list(encode_shards(*data, IN_PART))
     about = records_pb2.Dataset(
         samples=len(data[0]),
-        part_samples=IN_PART,
-        parts=[sha256(part) for part in parts],
+        shard_samples=IN_PART,
+        shards=[sha256(part) for part in parts],
         size_bytes=sum(map(len, parts)),
         columns=[records_pb2.Column(dtype=str(a.dtype), shape=a.shape[1:]) for a in data],
         created_at_ms=1,

@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 from scale import examples
 
 from p2pnet.base.core import Tick
-from p2pnet.rounds.open_swarm.round import (
+from p2pnet.rounds.planning.sample_shares import divide_batch
+from p2pnet.rounds.rounds import ROUND_GRACE_S, ROUND_STALL_S
+from p2pnet.rounds.swarm.round import (
     NO_MAJORITY,
     Commit,
     Effect,
@@ -22,8 +24,6 @@ from p2pnet.rounds.open_swarm.round import (
     RequestOuterStep,
     Round,
 )
-from p2pnet.rounds.planning.sample_shares import divide_batch
-from p2pnet.rounds.rounds import ROUND_GRACE_S, ROUND_STALL_S
 
 # Dividing the batch
 

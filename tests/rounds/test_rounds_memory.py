@@ -94,8 +94,8 @@ async def test_a_replay_and_a_peers_own_training_take_turns(
             for pending in swarm.sent_calls
             if (pending.method, pending.to) == ("PNode/Round", peer)
         ]
-        unit = next(request.units[0] for request in reversed(asked) if request.units)
-        request = RoundRequest(manifest=asked[-1].manifest, repeat=unit)
+        report = next(request.reports[0] for request in reversed(asked) if request.reports)
+        request = RoundRequest(manifest=asked[-1].manifest, repeat=report)
         request.after_step = swarm.emitted("round_over")[-1]["step"]
         orchestrator, compute = swarm["a"], swarm["b"].host.compute
         assert running.count(compute) == 1

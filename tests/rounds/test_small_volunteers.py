@@ -73,10 +73,10 @@ async def test_a_small_and_a_large_volunteer_verify_each_other(
     train, updates, replays = RoundTrainer.train, {}, set()
 
     async def noted(self, base, peer, assignment, progress):
-        update, unit = await train(self, base, peer, assignment, progress)
-        updates.setdefault((base.digest, peer, str(assignment), unit.steps), set()).add(update)
+        update, report = await train(self, base, peer, assignment, progress)
+        updates.setdefault((base.digest, peer, str(assignment), report.steps), set()).add(update)
         replays.add((*swarm.names([self._swarm.keypair.peer_id]), *swarm.names([peer])))
-        return update, unit
+        return update, report
 
     monkeypatch.setattr(RoundTrainer, "train", noted)
     async with community(tmp_path, model, "asx") as (swarm, adapter):

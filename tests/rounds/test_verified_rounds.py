@@ -18,8 +18,8 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log import new_entries
 from p2pnet.rounds.algorithm import outer_step
-from p2pnet.rounds.open_swarm.verification import RoundVerification
-from p2pnet.rounds.open_swarm.worker import OpenSwarmWorker
+from p2pnet.rounds.swarm.verification import RoundVerification
+from p2pnet.rounds.swarm.worker import OpenSwarmWorker
 from p2pnet.training.audit import round_replayer
 from p2pnet.v1.pnode_pb2 import RoundReply
 from p2pnet.vnode.training.stage_runner import StageRunner

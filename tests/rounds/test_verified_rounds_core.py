@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from p2pnet.graph.draft import ALL, SOME
-from p2pnet.rounds.open_swarm.verification import (
+from p2pnet.rounds.swarm.verification import (
     OTHER_RESULT,
     OTHER_ROUNDING,
     Finding,

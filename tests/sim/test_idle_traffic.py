@@ -80,7 +80,7 @@ def membership_bytes_per_s(members):
 def network_record(machine, records, number):
     grant = manifest(machine.peer_id, owner=GOVERNOR, name=f"job-{number}")
     body = NetworkRecord(
-        network_id=network_id_of(grant), name=f"job-{number}", manifest=grant, epoch=1,
+        network_id=network_id_of(grant), name=f"job-{number}", manifest=grant, term=1,
         orchestrator=machine.peer_id,
     ).SerializeToString(deterministic=True)  # fmt: skip
     return lambda: records.sign(

@@ -154,7 +154,7 @@ class Workload:
         status = await network.status()
         if status.state not in ("ready", "training"):
             return None
-        now = status.epoch, status.committed_step
+        now = status.term, status.committed_step
         if now != self._seen.get(network.name):
             self._note_commit(network.name, *now)
         return None if job is not None and job["state"] in ("running", "waiting") else now

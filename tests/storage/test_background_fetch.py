@@ -99,7 +99,7 @@ async def test_weights_are_uploaded_directly_if_no_peer_will_fetch_them(tmp_path
     async with MemorySwarm(tmp_path, "abcd") as swarm:
 
         def refuse(call: PendingCall) -> None:
-            if call.method == "Data/KeepStates":
+            if call.method == "Data/StoreStates":
                 raise UnreachableError("no answer")
 
         swarm.before.append(refuse)
@@ -119,7 +119,7 @@ async def test_invalid_state_is_not_promised(
     tmp_path: Path, ref: common_pb2.BlobRef, why: str
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
-        reply = await swarm.ask("a", data_pb2.KeepStatesRequest(network_id="0" * 32, states=[ref]))
+        reply = await swarm.ask("a", data_pb2.StoreStatesRequest(network_id="0" * 32, states=[ref]))
         assert why in reply.refusal.detail
 
 
@@ -128,7 +128,7 @@ async def test_next_peer_is_asked_if_one_is_unreachable(tmp_path: Path) -> None:
         ref = await swarm["a"].run(swarm["a"].blobs.store(b"state", "0" * 32, (), ""))
         swarm.kill(swarm["c"].peer_id)
         chain = [swarm[name].peer_id for name in "cd"]
-        request = data_pb2.KeepStatesRequest(network_id="0" * 32, states=[ref], next=chain)
+        request = data_pb2.StoreStatesRequest(network_id="0" * 32, states=[ref], next=chain)
         await swarm.ask("b", request)
         await asyncio.sleep(60)
         assert [swarm[name].store.has(ref.digest.hex()) for name in "bcd"] == [True, False, True]

@@ -52,13 +52,13 @@ def decide(swarm: MemorySwarm, **changes: object) -> None:
 
 
 def disks_with(swarm: MemorySwarm, dataset: OpenDataset) -> str:
-    nodes = [node for node in swarm.nodes.values() if node.store.has(dataset.about.parts[0].hex())]
+    nodes = [node for node in swarm.nodes.values() if node.store.has(dataset.about.shards[0].hex())]
     return "".join(sorted(node.name for node in nodes))
 
 
 def described(user: str, shard: bytes, size_bytes: int, **more: int) -> OpenDataset:
     about = records_pb2.Dataset(
-        samples=1, part_samples=1, parts=[sha256(shard)], size_bytes=size_bytes, **more
+        samples=1, shard_samples=1, shards=[sha256(shard)], size_bytes=size_bytes, **more
     )
     about.columns.extend([records_pb2.Column(dtype="uint8")] * 2)
     return sign_dataset(keypair_of(user), about)
@@ -77,7 +77,7 @@ async def test_all_trusted_nodes_get_datasets_and_tombstones(tmp_path: Path) -> 
         decide(swarm, trust=(swarm["d"].peer_id,))
         await asyncio.sleep(SETTLED_S)
         assert (disks_with(swarm, new), disks_with(swarm, old)) == ("abcd", "")
-        request = data_pb2.KeepRequest(dataset=new.signed, holders=[swarm["a"].peer_id])
+        request = data_pb2.StoreDatasetRequest(dataset=new.signed, holders=[swarm["a"].peer_id])
         with pytest.raises(RefusedError):
             raise_refusal(await MemorySession(swarm).call(swarm["e"].peer_id, request, timeout_s=9))
         assert disks_with(swarm, new) == "abcd"
@@ -201,7 +201,7 @@ async def test_an_upload_must_match_its_description(tmp_path: Path) -> None:
         assert node.store.used_bytes() == swarm["b"].store.used_bytes() == 0
         # Naming a blob that is there does not make it one's own.
         await node.run(node.blobs.store(shard, "0" * 32, (), ""))
-        request = data_pb2.KeepRequest(dataset=honest.signed)
+        request = data_pb2.StoreDatasetRequest(dataset=honest.signed)
         with pytest.raises(RefusedError, match="not uploaded"):
             raise_refusal(await ann.call(node.peer_id, request, timeout_s=9))
 
@@ -278,7 +278,7 @@ async def test_stored_or_deleted_dataset_takes_no_upload(tmp_path: Path) -> None
             MemorySession(swarm, "ann"),
             swarm["a"],
         )
-        shard = node.peer_id, dataset.signed, b"shard", dataset.about.parts[0]
+        shard = node.peer_id, dataset.signed, b"shard", dataset.about.shards[0]
         with pytest.raises(RefusedError, match="has the dataset already"):
             await ann.put_shard(*shard)
         await drop(swarm, "ann", "facts")
@@ -316,7 +316,7 @@ def only_chunk(dataset: OpenDataset, data: bytes = SHARD) -> data_pb2.ShardChunk
 async def keep(swarm: MemorySwarm, user: str, to: str, dataset: OpenDataset, holders: str) -> str:
     """Asks a node to store a dataset. Returns why it is refused."""
     ids = [swarm[name].peer_id for name in holders]
-    request = data_pb2.KeepRequest(dataset=dataset.signed, holders=ids)
+    request = data_pb2.StoreDatasetRequest(dataset=dataset.signed, holders=ids)
     return (await swarm.ask(to, request, by=user)).refusal.detail
 
 

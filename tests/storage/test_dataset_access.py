@@ -59,7 +59,7 @@ async def gets(swarm: MemorySwarm, user: str, node: str, digest: bytes, **asked:
 
 async def senders(swarm: MemorySwarm, user: str, dataset: OpenDataset, network_id: str = "") -> str:
     """The other nodes from which a user gets a dataset's shard, by any request."""
-    digest, found = dataset.about.parts[0], ""
+    digest, found = dataset.about.shards[0], ""
     for name in sorted(node.name for node in swarm.nodes.values() if not node.dead):
         for asked in ({}, {"dataset_id": dataset.dataset_id}) if name != user else ():
             if await gets(swarm, user, name, digest, network_id=network_id, **asked):
@@ -68,7 +68,7 @@ async def senders(swarm: MemorySwarm, user: str, dataset: OpenDataset, network_i
 
 
 def disks_with(swarm: MemorySwarm, dataset: OpenDataset) -> str:
-    nodes = [node for node in swarm.nodes.values() if node.store.has(dataset.about.parts[0].hex())]
+    nodes = [node for node in swarm.nodes.values() if node.store.has(dataset.about.shards[0].hex())]
     return "".join(sorted(node.name for node in nodes))
 
 
@@ -132,7 +132,7 @@ async def test_members_read_only_the_mix_and_their_own(tmp_path: Path) -> None:
         swarm.adopt(amended(swarm.community, owner, datasets=(offered.dataset_id,)))
         assert await senders(swarm, "cleo", offered) == "ab"
         assert not await gets(
-            swarm, "cleo", "a", private.about.parts[0], dataset_id=offered.dataset_id
+            swarm, "cleo", "a", private.about.shards[0], dataset_id=offered.dataset_id
         )
         swarm.adopt(amended(swarm.community, owner, datasets=(private.dataset_id,)))
         assert await senders(swarm, "cleo", offered) == ""
@@ -228,7 +228,9 @@ async def test_in_a_public_swarm_only_the_owner_reads_and_holders_are_replaced(
         assert await senders(swarm, "eve", staff) == await senders(swarm, spare, staff) == ""
         with pytest.raises(RefusedError, match="only the owner of the dataset staff"):
             await datasets.fetch_rows(MemorySession(swarm, "eve"), "staff", slice(1))
-        invited = data_pb2.KeepRequest(dataset=staff.signed, new_holder=swarm[spare].peer_id)
+        invited = data_pb2.StoreDatasetRequest(
+            dataset=staff.signed, new_holder=swarm[spare].peer_id
+        )
         await swarm.ask(holders[0], invited, by="eve")
         await restart_as_upgraded(swarm)
         assert await senders(swarm, "eve", staff) == await senders(swarm, spare, staff) == ""
@@ -242,13 +244,13 @@ async def test_in_a_public_swarm_only_the_owner_reads_and_holders_are_replaced(
 async def test_a_stranger_cannot_have_holders_read_for_him(tmp_path: Path) -> None:
     async with public_swarm(tmp_path, "ab") as swarm:
         staff, eve = await register(swarm, "ann", "staff"), keypair_of("eve")
-        digest, peers = staff.about.parts[0], sorted(swarm.nodes)
+        digest, peers = staff.about.shards[0], sorted(swarm.nodes)
         forged = sign_dataset(eve, records_pb2.Dataset.FromString(staff.signed.payload))
         ref = common_pb2.BlobRef(digest=digest, size_bytes=staff.about.size_bytes, holders=peers)
         user = User(swarm, "eve")
         info = (await submitted(swarm, "a", "eve")).info
         for node in swarm.nodes.values():
-            kept = data_pb2.KeepRequest(dataset=forged.signed, holders=peers)
+            kept = data_pb2.StoreDatasetRequest(dataset=forged.signed, holders=peers)
             assert (await swarm.ask(node.name, kept, by="eve")).HasField("refusal")
             assert not await user.session.has_blob(node.peer_id, ref, network_id=info.network_id)
         assert await senders(swarm, "eve", forged) == ""

@@ -23,7 +23,7 @@ def test_fifty_members_behind_one_address_contribute_for_a_year():
         for member in members:
             about = Dataset(
                 name="chat", created_at_ms=now_ms, size_bytes=week * WEEKLY_BYTES, samples=1,
-                part_samples=1, parts=[bytes(32)], columns=[Column(dtype="uint8")] * 2,
+                shard_samples=1, shards=[bytes(32)], columns=[Column(dtype="uint8")] * 2,
             )  # fmt: skip
             dataset = sign_dataset(member, about)
             status = contributions.new_status(community, dataset, "the lab", now_ms)

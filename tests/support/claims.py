@@ -35,7 +35,7 @@ def manifest_for(
         spec_digest=graph.digest,
         any_orchestrator=granted is None,
         orchestrators=[keypair_of(name).peer_id for name in granted or ()],
-        keepers=sorted(keypair_of(name).peer_id for name in log_replicas),
+        log_replicas=sorted(keypair_of(name).peer_id for name in log_replicas),
         **fields,
     )
     return owner.sign(keys.MANIFEST, body.SerializeToString(deterministic=True))

@@ -25,7 +25,7 @@ from p2pnet.log.frozen import states_digest
 from p2pnet.records import credentials
 from p2pnet.records.charter import content_of
 from p2pnet.records.manifest import Terms, open_manifest
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.records.proposals import open_list_or_proposal, ranks_by_key
 from p2pnet.records.record import SERVICE, OwnRecords
 from p2pnet.records.service import REVOKED, make_payload, sign
@@ -50,7 +50,7 @@ class Outsider(MemorySession):
     """A client that has not joined the community."""
 
     def joined(self) -> Policy:
-        return OPEN_SWARM
+        return SWARM_POLICY
 
 
 @dataclass
@@ -121,7 +121,7 @@ class Club:
     def saw_inputs(self) -> set[str]:
         """The nodes that were sent inputs or activations since the last call."""
         calls = self.swarm.sent_calls
-        peers = [call.to for call in calls if call.method in ("VNode/Forward", "VNode/Part")]
+        peers = [call.to for call in calls if call.method in ("VNode/Forward", "VNode/Subgraph")]
         del calls[:]
         return set(self.swarm.names(peers))
 

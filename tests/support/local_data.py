@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 
 def open_data(ref: str, graph: CompiledGraph) -> tuple[Any, Any]:

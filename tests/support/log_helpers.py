@@ -46,7 +46,7 @@ def manifest(
         spec_digest=spec_digest,
         any_orchestrator=anybody,
         orchestrators=[pair.peer_id for pair in granted],
-        keepers=sorted(log_replicas),
+        log_replicas=sorted(log_replicas),
         state_url="" if log_replicas else url,
         **fields,
     )
@@ -109,7 +109,7 @@ def resign(
     entry = log_pb2.LogEntry.FromString(signed.payload)
     for name, value in changes.items():
         part: Any = entry if name in log_pb2.LogEntry.DESCRIPTOR.fields_by_name else entry.claim
-        if name in ("keepers", "hosts"):
+        if name in ("log_replicas", "hosts"):
             del getattr(part, name)[:]
             getattr(part, name).extend(value)
         elif name == "placement":

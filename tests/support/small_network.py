@@ -18,7 +18,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.orchestrator.placement.partitioning import units_of
+from p2pnet.orchestrator.placement.partitioning import reports_of
 from p2pnet.records.manifest import Terms
 from p2pnet.training.feeder.feeder_events import StepResult
 from p2pnet.training.feeder.feeder_shell import TrainingRun
@@ -100,7 +100,7 @@ async def submit(
     """Submits the small network to a peer; by default it is spread over all hosts."""
     graph = small_graph(**changes)
     if hosts_min is None:
-        hosts_min = min(len(await session.hosting_member_records()), len(units_of(graph)))
+        hosts_min = min(len(await session.hosting_member_records()), len(reports_of(graph)))
     terms = Terms(hosts_min=hosts_min)
     return await submission.submit(session, graph, keypair_of("owner"), {}, orchestrator, terms)
 

@@ -46,7 +46,7 @@ class _Log:
         self, key: KeyPair, term: int, *, host: KeyPair = HOST, signer: KeyPair | None = None
     ) -> common_pb2.Signed:
         claim = log_pb2.Claim(
-            epoch=term, orchestrator=key.peer_id, hosts=[host.peer_id], placement={"fc": 0}
+            term=term, orchestrator=key.peer_id, hosts=[host.peer_id], placement={"fc": 0}
         )
         return self._add(signer or key, log_pb2.LogEntry(claim=claim))
 
@@ -54,7 +54,7 @@ class _Log:
         self, key: KeyPair, term: int, step: int, *, digest: bytes = b"", vnode: str = "fc"
     ) -> common_pb2.Signed:
         ref = common_pb2.BlobRef(digest=digest or _state(step))
-        commit = log_pb2.Commit(epoch=term, step=step, states={vnode: ref})
+        commit = log_pb2.Commit(term=term, step=step, states={vnode: ref})
         return self._add(key, log_pb2.LogEntry(commit=commit))
 
     def closing(self, key: KeyPair) -> common_pb2.Signed:

@@ -22,7 +22,7 @@ from p2pnet.language.import_export import States, network_of
 from p2pnet.language.models.families import design, with_trainable_nodes
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.training.data import language_samples
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.vnode.state import decode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 

@@ -24,7 +24,7 @@ from p2pnet.storage import dataset_service as keeping
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.training import jobs
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -201,7 +201,7 @@ async def test_holder_has_its_dataset_again_after_a_restart(tmp_path: Path) -> N
         await swarm["a"].run(swarm["a"].datasets.close())
         for key in dataset.keys:
             del swarm.records[key][swarm["a"].peer_id]
-        for digest in dataset.about.parts:
+        for digest in dataset.about.shards:
             swarm["a"].store.drop(digest.hex())
         again = DatasetService(
             swarm["a"], BlobService(swarm["a"].store, swarm["a"]), tmp_path / "a" / "datasets"
@@ -210,12 +210,12 @@ async def test_holder_has_its_dataset_again_after_a_restart(tmp_path: Path) -> N
             swarm.freeze(peer_id)  # they start later
         again.start()
         await asyncio.sleep(3 * keeping.UPKEEP_S)
-        assert swarm["a"].peer_id not in await datasets.keepers(session, dataset)
+        assert swarm["a"].peer_id not in await datasets.holders_of(session, dataset)
         for peer_id in (swarm["b"].peer_id, swarm["c"].peer_id):
             swarm.thaw(peer_id)
         await asyncio.sleep(3 * keeping.UPKEEP_S)
-        assert swarm["a"].peer_id in await datasets.keepers(session, dataset)
-        assert all(swarm["a"].store.has(digest.hex()) for digest in dataset.about.parts)
+        assert swarm["a"].peer_id in await datasets.holders_of(session, dataset)
+        assert all(swarm["a"].store.has(digest.hex()) for digest in dataset.about.shards)
         await again.close()
 
 
@@ -224,11 +224,11 @@ async def test_dataset_without_dht_records_is_found_and_dropped(tmp_path: Path) 
         session, owner = MemorySession(swarm, "owner"), keypair_of("owner")
         dataset = await datasets.register(session, owner, "mine", *data(), "")
         del swarm.records[dataset.keys[1]][swarm["a"].peer_id]
-        assert len((await datasets.drop(session, owner, "mine")).about.parts) == 1
+        assert len((await datasets.drop(session, owner, "mine")).about.shards) == 1
         assert await datasets.kept(session) == {}
         dataset = await datasets.register(session, owner, "mine", *data(), "")
         swarm.records.clear()
-        assert len(await datasets.keepers(session, dataset)) == 3
+        assert len(await datasets.holders_of(session, dataset)) == 3
         await datasets.drop(session, owner, "mine")
         assert await datasets.kept(session) == {}
 
@@ -243,7 +243,7 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
         dataset = await datasets.register(session, owner, "mine", x, y, "a file")
         with pytest.raises(UsageError, match="exists already"):
             await datasets.register(session, owner, "mine", x, y, "")
-        first = await datasets.keepers(session, dataset)
+        first = await datasets.holders_of(session, dataset)
         assert len(first) == keeping.COPIES
         for peer_id in first[1:]:
             swarm.kill(peer_id)
@@ -253,13 +253,15 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
         found, _ = await datasets.fetch_rows(session, "mine", slice(None))
         assert np.array_equal(found.x, x)
         assert np.array_equal(found.y, y)
-        holders = await datasets.keepers(session, dataset)
+        holders = await datasets.holders_of(session, dataset)
         far = next(peer for peer in swarm.nodes if peer not in holders and swarm.is_seen(peer))
         near = await datasets.fetch_near(session, "mine", far, "")  # as a job's feeder does
         assert np.array_equal(near.x, x)
-        assert far in await datasets.keepers(session, dataset)
+        assert far in await datasets.holders_of(session, dataset)
         await asyncio.sleep(keeping.SPARE_S + 3 * keeping.UPKEEP_S)
-        alive = [peer for peer in await datasets.keepers(session, dataset) if swarm.is_seen(peer)]
+        alive = [
+            peer for peer in await datasets.holders_of(session, dataset) if swarm.is_seen(peer)
+        ]
         assert len(alive) == keeping.COPIES
         with pytest.raises(UsageError, match="another key"):
             await datasets.drop(session, keypair_of("stranger"), "mine")

@@ -70,7 +70,7 @@ async def test_volunteers_and_absent_trusted_nodes_delete_copies(tmp_path: Path)
 
         async def cache_all() -> None:
             for each in (bobs, copy, second_copy, other):
-                shard = swarm["a"].store.get(each.about.parts[0].hex())  # as if from a job
+                shard = swarm["a"].store.get(each.about.shards[0].hex())  # as if from a job
                 await volunteer.blobs.store(shard, each.dataset_id, (), "")
             VolunteerCache(volunteer, volunteer.blobs).start()
 
@@ -82,7 +82,7 @@ async def test_volunteers_and_absent_trusted_nodes_delete_copies(tmp_path: Path)
         swarm.restart(swarm["b"].peer_id)
         await asyncio.sleep(EVICT_EVERY_S)
         for node in swarm.nodes.values():
-            assert [*node.store.written_at()] == [other.about.parts[0].hex()], node.name
+            assert [*node.store.written_at()] == [other.about.shards[0].hex()], node.name
 
 
 async def test_a_mix_that_is_too_long_for_its_descriptor(tmp_path: Path) -> None:

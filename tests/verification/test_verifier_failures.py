@@ -56,7 +56,7 @@ class Network:
     def report(self, signer: str, fingerprint: str = "") -> ReportRequest:
         """A report on step 1."""
         body = StepStatement(
-            network_id=self.state.network_id, epoch=1, step=1, got=BATCH, fingerprint=fingerprint
+            network_id=self.state.network_id, term=1, step=1, got=BATCH, fingerprint=fingerprint
         )
         report = ReportRequest()
         report.id.step, report.id.attempt = 1, self.state.assignment.number
@@ -72,7 +72,7 @@ class Network:
     def compare(self) -> None:
         """Takes step 1 as far as the request for a comparison."""
         self.complete(COMPARABLE)
-        self.verifier.fed(TrainFed(epoch=1, step=1, digests=BATCH))
+        self.verifier.fed(TrainFed(term=1, step=1, digests=BATCH))
 
     def calls(self) -> list[m.CallHost]:
         return [effect for effect in self.state.out if isinstance(effect, m.CallHost)]
@@ -127,10 +127,10 @@ def test_timeout_of_a_comparison_doubles_only_when_it_has_expired() -> None:
 def test_comparison_waits_for_the_feeders_digests_of_that_step() -> None:
     network = Network()
     network.complete(COMPARABLE)
-    network.verifier.fed(TrainFed(epoch=1, step=2, digests=BATCH))
-    network.verifier.fed(TrainFed(epoch=0, step=1, digests=BATCH))
+    network.verifier.fed(TrainFed(term=1, step=2, digests=BATCH))
+    network.verifier.fed(TrainFed(term=0, step=1, digests=BATCH))
     assert not network.calls()
-    network.verifier.fed(TrainFed(epoch=1, step=1, digests=BATCH))
+    network.verifier.fed(TrainFed(term=1, step=1, digests=BATCH))
     assert [(call.host, call.request.host) for call in network.calls()] == [(VERIFIER, HOST)]
 
 
@@ -138,21 +138,21 @@ def test_feeders_digests_are_ignored_during_a_recovery() -> None:
     network = Network()
     network.complete(COMPARABLE)
     network.state.phase = Phase.PLANNING
-    network.verifier.fed(TrainFed(epoch=1, step=1, digests=dict.fromkeys(BATCH, b"other")))
+    network.verifier.fed(TrainFed(term=1, step=1, digests=dict.fromkeys(BATCH, b"other")))
     assert (network.calls(), network.excluded()) == ([], set())
 
 
 def test_host_that_contradicts_the_feeder_is_excluded_without_a_verdict() -> None:
     network = Network()
     network.complete(COMPARABLE)
-    network.verifier.fed(TrainFed(epoch=1, step=1, digests=dict.fromkeys(BATCH, b"other")))
+    network.verifier.fed(TrainFed(term=1, step=1, digests=dict.fromkeys(BATCH, b"other")))
     assert (network.calls(), network.excluded(), network.state.verdicts) == ([], {HOST}, [])
     assert len(network.recoveries) == 1
 
 
 def test_sender_and_receiver_of_nan_are_both_excluded_without_a_verdict() -> None:
     network, report = Network(), ReportRequest()
-    report.id.step, report.trouble.host = 1, HOST
+    report.id.step, report.failure.host = 1, HOST
     assert network.verifier.doubts(VERIFIER, report)
     assert (network.excluded(), network.state.verdicts) == ({HOST, VERIFIER}, [])
     assert len(network.recoveries) == 1

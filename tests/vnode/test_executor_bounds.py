@@ -164,7 +164,7 @@ async def test_a_node_answers_while_it_computes(
 ) -> None:
     """Requests never wait for a computation, however long it takes."""
     graph = small_graph()
-    beat = pnode_pb2.HeartbeatRequest(network_id=hosting.network_of(graph), epoch=1, lease_s=60)
+    beat = pnode_pb2.HeartbeatRequest(network_id=hosting.network_of(graph), term=1, lease_s=60)
     health = vnode_pb2.HealthRequest(network_id=hosting.network_of(graph))
 
     async def for_ever(*args: Any) -> None:

@@ -135,7 +135,7 @@ Refusing = Callable[[PendingCall], common_pb2.Refusal | None]
 
 
 def refusal(code: str, detail: str, term: int = 0, host: str = "") -> Refusal:
-    return Refusal(code=code, detail=detail, epoch=term, host=host)
+    return Refusal(code=code, detail=detail, term=term, host=host)
 
 
 def answering(swarm: MemorySwarm, answer: Refusing) -> None:
@@ -182,7 +182,7 @@ async def test_limit_for_a_busy_host_doubles_once_it_is_exceeded(tmp_path: Path)
         assert await router.send(net, message(), PAYLOAD, never_local) == swarm["b"].peer_id
 
 
-@pytest.mark.parametrize("code", ["STALE_EPOCH", "UNKNOWN_EPOCH", "LEASE_EXPIRED"])
+@pytest.mark.parametrize("code", ["STALE_TERM", "UNKNOWN_TERM", "LEASE_EXPIRED"])
 async def test_newer_term_ends_the_send(tmp_path: Path, code: str) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         answering(swarm, lambda entry: refusal(f"REFUSAL_CODE_{code}", "no", term=2))
@@ -347,7 +347,7 @@ async def test_failed_lookup_is_a_failed_hop(
 def forward(replica: int = 0) -> vnode_pb2.ForwardRequest:
     return vnode_pb2.ForwardRequest(
         network_id=NETWORK,
-        epoch=1,
+        term=1,
         request_id=b"r" * 16,
         vnode="out",
         source="skip",

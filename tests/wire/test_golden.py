@@ -61,7 +61,7 @@ def allocation() -> common_pb2.Signed:
     network_id = network_id_of(manifest())
     body = records_pb2.Allocation(
         network_id=network_id, vnode="fc1", host=HOST.peer_id, addrs=["/ip4/127.0.0.1/tcp/4001"],
-        epoch=7, claimant=CLAIMANT.peer_id, role="primary", lease_s=60, manifest=manifest(),
+        term=7, claimant=CLAIMANT.peer_id, role="primary", lease_s=60, manifest=manifest(),
     )  # fmt: skip
     accepted = HOST.sign(keys.ACCEPTANCE, body.SerializeToString(deterministic=True))
     return make_record(
@@ -72,17 +72,17 @@ def allocation() -> common_pb2.Signed:
 
 def log_entry() -> common_pb2.Signed:
     commit = log_pb2.Commit(
-        epoch=7, step=40, states={"fc1": common_pb2.BlobRef(digest=b"\7" * 32, size_bytes=99)}
+        term=7, step=40, states={"fc1": common_pb2.BlobRef(digest=b"\7" * 32, size_bytes=99)}
     )
     entry = log_pb2.LogEntry(
-        network_id=network_id_of(manifest()), slot=3, commit=commit, keepers=[HOST.peer_id],
+        network_id=network_id_of(manifest()), slot=3, commit=commit, log_replicas=[HOST.peer_id],
         previous=b"\x08" * 32,
     )  # fmt: skip
     return CLAIMANT.sign(keys.LOG_ENTRY, entry.SerializeToString(deterministic=True))
 
 
 def step_id() -> vnode_pb2.StepId:
-    return vnode_pb2.StepId(network_id=network_id_of(manifest()), epoch=7, step=41)
+    return vnode_pb2.StepId(network_id=network_id_of(manifest()), term=7, step=41)
 
 
 def training_log() -> Log:
@@ -143,7 +143,8 @@ def examples() -> dict[str, bytes | str]:
         ),
         "train": train,
         "report": orchestrator_pb2.ReportRequest(
-            id=step_id(), vnode="loss", held=orchestrator_pb2.Held(loss=0.5, correct=3, samples=8)
+            id=step_id(), vnode="loss",
+            held=orchestrator_pb2.GradientsHeld(loss=0.5, correct=3, samples=8)
         ),
     }  # fmt: skip
     out: dict[str, bytes | str] = {

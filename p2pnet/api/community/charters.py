@@ -15,6 +15,7 @@ from p2pnet.api.network_weights import copy_network
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkInfo, NetworkRef, network_name
 from p2pnet.community.charters import charters, governed_networks
+from p2pnet.community.membership import credits as credited
 from p2pnet.community.migration import community_forks
 from p2pnet.errors import UsageError
 from p2pnet.graph.swarm_defaults import default_access
@@ -96,8 +97,6 @@ class CharterMethods(GovernanceBase):
             step: the step of the commit to continue from; by default the latest commit.
             private: for the fork of a community, as for `create_community`.
         """
-        from p2pnet.community.membership import credits as credited
-
         session, me, original = (self.session, self.owner(), await self._find_charter(charter))
         joined = await with_timeout(session.community())
         if joined is not None and original.community is None:

@@ -13,7 +13,7 @@ from p2pnet.api.community.base import (
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.results import Community
 from p2pnet.client.swarm_invitation import invite_to_swarm
-from p2pnet.community.membership import communities
+from p2pnet.community.membership import bans, communities, invitations
 from p2pnet.community.migration import migration
 from p2pnet.errors import UsageError
 
@@ -88,8 +88,6 @@ class CommunityMethods(GovernanceBase):
             UsageError: an argument does not suit this community or swarm.
             NotFoundError: the community's charter has not been found yet.
         """
-        from p2pnet.community.membership import invitations
-
         dns_names = as_list(dnsaddr)
         if replace:
             if machines or name or registered or valid_s is not None or dns_names:
@@ -109,26 +107,18 @@ class CommunityMethods(GovernanceBase):
 
     async def invitations(self) -> list[dict[str, Any]]:
         """Lists the invitations with seats for a governor, as `p2pnet community invitations`."""
-        from p2pnet.community.membership import invitations
-
         return await with_timeout(invitations.list_all(self.session, self.owner()))
 
     async def revoke_invitation(self, name: str) -> dict[str, Any]:
         """Ends an invitation and its seats, as `p2pnet community revoke`; raises NotFoundError."""
-        from p2pnet.community.membership import invitations
-
         return await with_timeout(invitations.revoke(self.session, self.owner(), name))
 
     async def ban(self, machine: str, *, lift: bool = False) -> dict[str, Any]:
         """Bans a machine by its name or id, or lifts its ban, as `p2pnet community ban`."""
-        from p2pnet.community.membership import bans
-
         return await with_timeout(bans.ban(self.session, self.owner(), machine, lift))
 
     async def bans(self) -> list[dict[str, Any]]:
         """Lists the banned machines for a governor, each as {"peer_id", "name"}."""
-        from p2pnet.community.membership import bans
-
         return await with_timeout(bans.list_all(self.session, self.owner()))
 
     async def migrate(self, *, accept_loss: bool = False) -> list[dict[str, Any]]:

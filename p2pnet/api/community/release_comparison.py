@@ -25,8 +25,8 @@ from p2pnet.log.history import History
 from p2pnet.log.jobs import GRPO
 from p2pnet.log.scores import best_score, jobs_before, reward_job, score_of
 from p2pnet.records.community import Community
-from p2pnet.records.policy import OPEN_SWARM
-from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData
+from p2pnet.records.policy import SWARM_POLICY
+from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 from p2pnet.training.evaluation import score_json
 from p2pnet.training.jobs import with_reward
 from p2pnet.training.quality.comparison_text import TASK_ROWS, reply_warnings
@@ -278,7 +278,7 @@ async def _validation_data(
 
 
 async def _network_of(client: Connected, state: Governed, release: Release) -> NetworkInfo:
-    found = await find_release(client.session, release, state.community or OPEN_SWARM)
+    found = await find_release(client.session, release, state.community or SWARM_POLICY)
     if found is None:
         raise NotFoundError(f"no online peer has the release {release.name}")
     return replace(found, release=release)

@@ -18,7 +18,8 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.community.charters import charters
 from p2pnet.community.charters.charter_actions import Governed
-from p2pnet.community.releases import release_keys, release_pruning
+from p2pnet.community.releases import release_keys, release_pruning, stored_comparisons
+from p2pnet.community.releases.release_list import list_releases
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.records.charter import is_release, release_shown
 from p2pnet.records.manifest import is_network_id, open_manifest, pin_of
@@ -38,8 +39,6 @@ class ReleaseMethods(CharterMethods):
         Raises:
             NotFoundError: no online peer knows the charter, or all of its decisions.
         """
-        from p2pnet.community.releases.release_list import list_releases
-
         community = await with_timeout(self.session.community())
         named = (community.release_named(name) if community else "") or name
         given, at, wanted = named.partition("@")
@@ -101,7 +100,6 @@ class ReleaseMethods(CharterMethods):
     ) -> dict[str, Any]:
         """Compares a release that is about to be signed. Returns more keys for its proposal."""
         from p2pnet.api.community import release_comparison
-        from p2pnet.community.releases import stored_comparisons
 
         number = comparison = None
         earlier: Sequence[NumberedRelease] = ()

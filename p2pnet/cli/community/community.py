@@ -31,6 +31,7 @@ from p2pnet.cli.options import (
     client_options,
     query,
 )
+from p2pnet.platforms.firewall import firewall_advice
 
 _dnsaddr_option = click.option(
     "--dnsaddr", multiple=True, metavar="NAME",
@@ -93,7 +94,6 @@ def create(name: str, common: CommonOptions, **terms: Any) -> None:
     only for the community. Only governors may train; every member may ask and export. Unless it is
     --public, the link admits 100 machines for a week, and `invite` makes more. JSON: as `invite`.
     """
-    from p2pnet.platforms.firewall import firewall_advice
     from p2pnet.records.charter_risks import governor_risks, trusted_risks
 
     with common.connect() as client:
@@ -210,8 +210,8 @@ def _swarm_text(row: Mapping[str, Any], *, is_replaced: bool) -> Iterator[str]:
         yield "This node now refuses the old link. On every machine that is to stay, run:"
     else:
         yield "Others can join this swarm with:"
-    way = [row["link"]] if is_link(row["link"]) else ["--bootstrap", row["link"]]
-    yield f"    p2pnet join {shlex.join([*way, *row['flags']])}"
+    arguments = [row["link"]] if is_link(row["link"]) else ["--bootstrap", row["link"]]
+    yield f"    p2pnet join {shlex.join([*arguments, *row['flags']])}"
     if is_link(row["link"]):
         yield "Whoever has this link can read the swarm's data and models."
         if limit := _NARROW_SCOPES.get(row["scope"]):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from p2pnet.base.clock import date_text
+from p2pnet.base.datadir import DataDir
 from p2pnet.base.text import counted
 from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.errors import UsageError
@@ -27,7 +28,6 @@ def ask_as_governor(
 
 def governor_key(common: CommonOptions) -> KeyPair:
     """The user's key. Raises UsageError if there is none, since a governor has one."""
-    from p2pnet.base.datadir import DataDir
     from p2pnet.net import identity
 
     try:

@@ -19,7 +19,7 @@ from p2pnet.cli.options import (
     json_option,
 )
 from p2pnet.cli.output import print_result, show_key
-from p2pnet.errors import NotFoundError, UsageError, reraised
+from p2pnet.errors import MalformedError, NotFoundError, UsageError, reraised
 
 _FILE = AnyPath(dir_okay=False, path_type=Path)
 
@@ -91,7 +91,6 @@ def new(
     """Write an unsigned list of networks to serve. Once published, it replaces the previous one."""
     from p2pnet.base.clock import wall_ms
     from p2pnet.community.policies import service_file
-    from p2pnet.errors import MalformedError
     from p2pnet.records.service import make_payload, open_draft, parse_public_key, to_json
     from p2pnet.v1.records_pb2 import SignedService
 

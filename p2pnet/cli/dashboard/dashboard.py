@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from p2pnet.base import source_code
+from p2pnet.base.datadir import DataDir
 from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import stop_event
@@ -33,7 +34,6 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
     """
     import asyncio
 
-    from p2pnet.base.datadir import DataDir
     from p2pnet.dashboard.launch import with_ticket, with_token
     from p2pnet.dashboard.server import listen_on_loopback, running_dashboard, serve
     from p2pnet.http_api.http_owner import new_token

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from p2pnet.base.datadir import write_shared
 from p2pnet.cli.options import AnyPath, Command, CommonOptions, Parsed, client_options
 from p2pnet.errors import ResourceError, UsageError, file_errors
 
@@ -55,7 +56,6 @@ def page(
     JSON: {"file", "link", "scope"}; `scope` is as for `invite`.
     """
     from p2pnet.base.clock import wall_ms
-    from p2pnet.base.datadir import write_shared
     from p2pnet.dashboard.page.rendering import render
     from p2pnet.dashboard.page.snapshot import READ_VIEW_S, snapshot
 

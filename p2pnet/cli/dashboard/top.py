@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pnet.base.datadir import DataDir
 from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
@@ -50,7 +51,6 @@ def top(data_dir: Path, as_json: bool) -> None:
     """
     import asyncio
 
-    from p2pnet.base.datadir import DataDir
     from p2pnet.dashboard.watcher import node_session
 
     DataDir(data_dir).socket()  # raises if no node runs there

@@ -9,6 +9,7 @@ import click
 
 from p2pnet.cli.options import Command, CommonOptions, client_options, query
 from p2pnet.errors import P2PNetError, UsageError
+from p2pnet.node.torch_check import why_cannot_compute
 
 if TYPE_CHECKING:
     from p2pnet.inspection.doctor import Finding
@@ -46,8 +47,6 @@ def doctor(common: CommonOptions, benchmark: bool) -> None:
 
 
 def _benchmark() -> list[Finding]:
-    from p2pnet.node.torch_check import why_cannot_compute
-
     if why := why_cannot_compute(thorough=True):
         raise UsageError(why)
     from p2pnet.cli.node.machine_benchmark import benchmark

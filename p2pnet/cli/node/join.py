@@ -42,6 +42,7 @@ from p2pnet.cli.terminal import print_last, stop_requested
 from p2pnet.errors import MalformedError, UsageError, reraised, root_of
 from p2pnet.platforms.files import raise_open_files_limit
 from p2pnet.platforms.processes import stop_signals, wait_for_end_of_input
+from p2pnet.platforms.system import disable_power_throttling, share_heap
 
 if TYPE_CHECKING:
     from p2pnet.bootstrap.link import Link
@@ -323,7 +324,6 @@ def join(
             # Not a failure, which systemd and launchd would answer with endless restarts.
             print_result({"event": "left"}, as_json, how_to_return)
             return
-    from p2pnet.platforms.system import disable_power_throttling, share_heap
 
     share_heap()  # before the first thread
     context = click.get_current_context()

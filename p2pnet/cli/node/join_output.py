@@ -251,10 +251,13 @@ class JoinOutput(NodeListener):
         return [f"{where} can join with:", *self._commands(addrs)]
 
     def _commands(self, addrs: Sequence[str]) -> list[str]:
-        ways = [["--bootstrap", addr] for addr in addrs]
+        choices = [["--bootstrap", addr] for addr in addrs]
         if link := self._written_link(addrs):
-            ways = [[link]]
-        return [f"    p2pnet join {shlex.join(way + self._config.join_flags)}" for way in ways]
+            choices = [[link]]
+        return [
+            f"    p2pnet join {shlex.join(arguments + self._config.join_flags)}"
+            for arguments in choices
+        ]
 
     def _written_link(self, addrs: Sequence[str]) -> str:
         """The link of its community or private swarm with these addresses; "" if it has none."""

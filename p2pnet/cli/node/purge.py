@@ -7,12 +7,16 @@ from pathlib import Path
 
 import click
 
+from p2pnet.base.datadir import DataDir
+from p2pnet.base.owned_files import delete, find_owned_files
+from p2pnet.base.units import format_size
 from p2pnet.cli.node.config_file import CONFIG_FILE, read_config
 from p2pnet.cli.node.join import join
 from p2pnet.cli.node.leave import confirm, membership_or_warn, warn, yes_option
 from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
+from p2pnet.platforms.permissions import why_inaccessible
 
 
 @click.command(cls=Command, example="purge")
@@ -27,11 +31,7 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
 
     JSON: {"deleted", "size_bytes"}.
     """
-    from p2pnet.base.datadir import DataDir
-    from p2pnet.base.owned_files import delete, find_owned_files
-    from p2pnet.base.units import format_size
     from p2pnet.hivemind.datadir import check_stopped
-    from p2pnet.platforms.permissions import why_inaccessible
 
     data = DataDir(data_dir)
     if why := why_inaccessible(data.path):

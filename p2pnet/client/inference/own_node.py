@@ -50,7 +50,7 @@ async def load_here(
     me = (await session.info()).peer_id
     rows = await session.where_is(network) if may_host else ()
     places = {
-        row.vnode: (me, row.epoch) for row in rows if row.peer_id == me and row.role != STANDBY
+        row.vnode: (me, row.term) for row in rows if row.peer_id == me and row.role != STANDBY
     }
     if len(places) == len(network.vnodes):  # the records outlive a displaced network's VNodes
         hosted = (await describe(session, me)).vnodes

@@ -19,7 +19,7 @@ from p2pnet.client import signed_lists
 from p2pnet.client.connection import Connection, check_admitted
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.records.community import Community
-from p2pnet.records.policy import OPEN_SWARM, Policy, open_policy
+from p2pnet.records.policy import SWARM_POLICY, Policy, open_policy
 from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ class Recipients:
         """The network's policy; the open one if its charter cannot be found."""
         if self.are_restricted:
             await self._refresh(CHARTER_FRESH_S)
-        return self._community or OPEN_SWARM
+        return self._community or SWARM_POLICY
 
     async def allow(self, peers: Iterable[str]) -> bool:
         """Whether all of these peers may receive inputs."""
@@ -83,7 +83,7 @@ class Recipients:
         await self._refresh(0.0)
         trusted = self._community.trusted if self._community else self._manifest.orchestrators
         if self._hosts.isdisjoint(trusted):
-            await check_admitted(self._connection, self._community or OPEN_SWARM)
+            await check_admitted(self._connection, self._community or SWARM_POLICY)
             raise UnreachableError(_none_is_up(self._community, self._manifest))
 
     async def _refresh(self, fresh_s: float) -> None:
@@ -115,7 +115,7 @@ class Recipients:
 
 
 async def hosts_of(
-    connection: Connection, community: Community, members: Iterable[gossip_pb2.Advert]
+    connection: Connection, community: Community, members: Iterable[gossip_pb2.MemberRecord]
 ) -> set[str]:
     """The members that may compute for a community, by its governors' current revocation lists."""
     shown = {member.peer_id: member.capabilities.credentials for member in members}

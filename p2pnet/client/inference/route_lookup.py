@@ -121,9 +121,9 @@ class RouteLookup:
         standbys: dict[str, list[Place]] = {}
         for row in rows:
             if row.role == STANDBY:
-                standbys.setdefault(row.vnode, []).append((row.peer_id, row.epoch))
+                standbys.setdefault(row.vnode, []).append((row.peer_id, row.term))
             else:
-                places[row.vnode] = (row.peer_id, row.epoch)
+                places[row.vnode] = (row.peer_id, row.term)
         for vnode, told in self._moved.items():
             if vnode not in places or places[vnode][1] < told[1]:
                 places[vnode] = told

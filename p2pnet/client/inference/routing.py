@@ -61,7 +61,7 @@ Answer = tuple[vnode_pb2.HopReply, memoryview | None]
 Request = (
     vnode_pb2.ForwardRequest
     | vnode_pb2.CollectRequest
-    | vnode_pb2.PartRequest
+    | vnode_pb2.SubgraphRequest
     | vnode_pb2.GradientRequest
 )
 
@@ -112,9 +112,9 @@ async def send_to_vnode(
         if not await recipients.allow([host]):
             raise TransientError(f"{vnode}: {NOT_ALLOWED}", vnode, host)
         if isinstance(request, vnode_pb2.GradientRequest):
-            request.id.epoch = term
+            request.id.term = term
         else:
-            request.epoch = term
+            request.term = term
         try:
             with working(f"computing on peer {short(host)}"):
                 answer = await session.hop(host, request, payload, timeout_s=timeout_s)
@@ -123,9 +123,9 @@ async def send_to_vnode(
         if not answer[0].HasField("refusal"):
             return answer
         refusal = answer[0].refusal
-        new_place = (refusal.host or host, refusal.epoch)
+        new_place = (refusal.host or host, refusal.term)
         means = meaning(refusal.code)
-        is_redirect = means is Meaning.ELSEWHERE and refusal.epoch >= term and new_place != place
+        is_redirect = means is Meaning.ELSEWHERE and refusal.term >= term and new_place != place
         if means is Meaning.AGAIN:
             why = refusal.detail
             await asyncio.sleep(REROUTE_PAUSE_S)
@@ -158,7 +158,7 @@ class TokenChunk:
             bits of the result.
         choice: which logits to return.
         hidden: return the hidden states before the output projection.
-        writing: a host that has the whole network may run the decode loop itself, and return the
+        generation: a host that has the whole network may run the decode loop itself, and return the
             next tokens as int64 [1, tokens].
         targets: return the loss of each token; see `ForwardRequest.targets`.
         background: it is bulk work, which neither preempts training nor holds up users' replies.
@@ -170,7 +170,7 @@ class TokenChunk:
     together: bool = False
     choice: TopLogits = ALL_LOGITS
     hidden: bool = False
-    writing: vnode_pb2.Writing | None = None
+    generation: vnode_pb2.Generation | None = None
     targets: tuple[int, ...] = ()
     background: bool = False
 
@@ -370,11 +370,11 @@ class InferenceRouter:
                 after_step=route.after_step,
                 last=part.last,
                 together=part.together,
-                best=part.choice.best,
+                top_k=part.choice.top_k,
                 hidden=part.hidden,
-                likeliest=part.choice.likeliest,
+                top_logprobs=part.choice.top_logprobs,
                 next=part.choice.next,
-                writing=None if answering is None else part.writing,
+                generation=None if answering is None else part.generation,
                 targets=part.targets,
                 background=part.background,
             )
@@ -414,8 +414,8 @@ class InferenceRouter:
         if array.shape[1:] != self.graph.tensor(name).shape:  # a chunk of a sequence
             shape = (array.shape[1], *shape[1:])
         received = (tuple(reply.tensor.shape), dtype_name(reply.tensor))
-        if part.writing is not None and received[1] == "int64":
-            return _checked_tokens(answer, part.writing.tokens, shape[-1])
+        if part.generation is not None and received[1] == "int64":
+            return _checked_tokens(answer, part.generation.tokens, shape[-1])
         shape, bytes_max = (len(array), *shape), len(array) * spec.size_bytes
         if part.targets:
             shape = (sum(target != IGNORED for target in part.targets), 2)

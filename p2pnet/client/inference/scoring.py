@@ -23,7 +23,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.top_logits import TopLogits
 
 LIMIT_S = 120.0  # for an answer from the network's hosts
-_NO_LOGITS = TopLogits(best=1)  # the least that a host can be asked for
+_NO_LOGITS = TopLogits(top_k=1)  # the least that a host can be asked for
 
 
 class SampleScorer:

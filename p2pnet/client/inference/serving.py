@@ -46,7 +46,7 @@ class Serving:
 
 
 def choose(
-    network_id: str, members: Sequence[gossip_pb2.Advert], copies: int, avoid: Collection[str]
+    network_id: str, members: Sequence[gossip_pb2.MemberRecord], copies: int, avoid: Collection[str]
 ) -> list[str]:
     """Selects peers: first those that already serve the network, then idle ones.
 
@@ -157,7 +157,7 @@ async def ask_to_serve(
     For `hold` see `ServeRequest`.
     """
     request = pnode_pb2.ServeRequest(
-        manifest=network.manifest, lease_s=lease_s, keepers=network.log_replicas, hold=hold
+        manifest=network.manifest, lease_s=lease_s, log_replicas=network.log_replicas, hold=hold
     )
     try:
         return await session.call(peer, request, timeout_s=SERVE_TIMEOUT_S)

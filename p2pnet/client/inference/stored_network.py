@@ -65,7 +65,7 @@ class OnDemand:
                     self._renew_at, self._is_displaced = loop_time() + RENEW_S, False
                     return {}
                 raise UnreachableError(str(error)) from None
-            places = {row.vnode: (row.host, row.epoch) for row in rows if not row.standby}
+            places = {row.vnode: (row.host, row.term) for row in rows if not row.standby}
         self._renew_at, self._is_displaced = loop_time() + RENEW_S, False
         return places
 

@@ -12,7 +12,7 @@ from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import NamedKey, resolve, user_of
 from p2pnet.records.service import parse_public_key
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 A_TRUSTED_NODE, GOVERNOR = "a trusted node", "a governor"
 
@@ -36,7 +36,7 @@ class Directory:
     """
 
     def __init__(
-        self, community: Community, members: Iterable[Advert], alive: Iterable[str]
+        self, community: Community, members: Iterable[MemberRecord], alive: Iterable[str]
     ) -> None:
         self._community, self._alive = community, set(alive)
         self._members = {

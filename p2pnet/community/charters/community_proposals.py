@@ -18,14 +18,17 @@ from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import check_confirmed
 from p2pnet.records.service import Service, parse_public_key
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 logger = logging.getLogger(__name__)
 
 
 async def directory_of(session: Session, community: Community) -> Directory:
     """Returns the community's keys and names, as the local node knows them."""
-    rows = [(Advert.FromString(row.advert.payload), row.state) for row in await session.members()]
+    rows = [
+        (MemberRecord.FromString(row.member_record.payload), row.state)
+        for row in await session.members()
+    ]
     alive = [member.peer_id for member, state in rows if state not in GONE]
     return Directory(community, (member for member, _ in rows), alive)
 

@@ -18,6 +18,7 @@ from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.session import Session
 from p2pnet.community.charters import open_proposals
 from p2pnet.community.charters.charter_actions import Governed
+from p2pnet.community.charters.left_out import are_versions, leave_out, split_without
 from p2pnet.data.corpora import TEXT_PREFIX
 from p2pnet.data.dataset_json import dataset_json
 from p2pnet.data.mixtures import split_weight
@@ -27,7 +28,7 @@ from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, OpenDataset
 from p2pnet.records.excerpts import original_of
-from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData
+from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +65,6 @@ async def mix_changes(
     """
     if not (add or remove):
         return {}
-    from p2pnet.community.charters.left_out import leave_out, split_without
 
     if (community := state.community) is None:
         raise UsageError("only a community has a training mix: use --train-on for this charter")
@@ -132,8 +132,6 @@ async def _other_versions(
     session: Session, mix: dict[str, float], dataset: OpenDataset
 ) -> list[OpenDataset]:
     """The datasets in a mix that an excerpt, or a contribution from the chat page, replaces."""
-    from p2pnet.community.charters.left_out import are_versions
-
     if not holds_records(dataset.about):
         return []
     held, statuses = await stored_datasets(session)

@@ -22,7 +22,7 @@ from p2pnet.errors import UsageError
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import NamedKey, resolve, user_of
 from p2pnet.records.seats import Seats
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 from p2pnet.v1.invitations_pb2 import Ban, ClaimSeatReply, InvitationsRequest
 
 
@@ -46,11 +46,13 @@ async def ban(
     """
     community = await governed_by(session, governor)
     seats = (await ask_trusted(session, community, InvitationsRequest())).seats
-    records = [Advert.FromString(row.advert.payload) for row in await session.members()]
+    records = [
+        MemberRecord.FromString(row.member_record.payload) for row in await session.members()
+    ]
     found = _find(machine, records, seats, await machine_names(session))
     peer = found.peer_id
     if not lift:
-        record = next((each for each in records if each.peer_id == peer), Advert())
+        record = next((each for each in records if each.peer_id == peer), MemberRecord())
         await _check_has_no_role(session, community, found, record)
     last = seats.bans.get(peer, Ban(lifted=True))
     if changed := last.lifted != lift:
@@ -66,7 +68,9 @@ async def ban(
     }
 
 
-def _find(text: str, records: Sequence[Advert], seats: Seats, names: Mapping[str, str]) -> NamedKey:
+def _find(
+    text: str, records: Sequence[MemberRecord], seats: Seats, names: Mapping[str, str]
+) -> NamedKey:
     """Finds a machine among the members, and among the absent ones that have a seat or a ban."""
     known = [record.peer_id for record in records]
     known += [peer for entry in seats.entries.values() for peer in sorted(entry.machines)]
@@ -81,7 +85,7 @@ def _find(text: str, records: Sequence[Advert], seats: Seats, names: Mapping[str
 
 
 async def _check_has_no_role(
-    session: Session, community: Community, machine: NamedKey, record: Advert
+    session: Session, community: Community, machine: NamedKey, record: MemberRecord
 ) -> None:
     peer, offer = machine.peer_id, record.capabilities
     if peer in community.trusted:

@@ -27,7 +27,7 @@ from p2pnet.records.manifest import check_name
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.service import Service, service_id_of
 from p2pnet.v1.control_pb2 import CreateCommunityRequest
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 from p2pnet.v1.records_pb2 import ServiceManifest
 
 logger = logging.getLogger(__name__)
@@ -131,7 +131,8 @@ async def describe(session: Session) -> dict[str, Any]:
         "networks": await _networks(session),
         "members": len(members) - len(_outsiders(community, members.values(), me)),
         "role": _role(community, members.get(me)),
-        "governs": user_of(me, members.get(me, Advert()).capabilities.user) in community.governors,
+        "governs": user_of(me, members.get(me, MemberRecord()).capabilities.user)
+        in community.governors,
         "warnings": [*risks(charter), *reach_warnings(community, members.values())],
     }
 
@@ -165,13 +166,13 @@ def _names_of(dnsaddr: Sequence[str]) -> tuple[str, ...]:
     return names
 
 
-def _outsiders(community: Community, peers: Iterable[Advert], me: str) -> list[Advert]:
+def _outsiders(community: Community, peers: Iterable[MemberRecord], me: str) -> list[MemberRecord]:
     """The peers in the swarm that do not claim to be members. `me` may not have said so yet."""
     others = (peer for peer in peers if peer.peer_id != me)
     return [peer for peer in others if peer.capabilities.community != community.community_id]
 
 
-def _role(community: Community, me: Advert | None) -> str:
+def _role(community: Community, me: MemberRecord | None) -> str:
     if me is None:
         return "client"
     if me.peer_id in community.trusted:

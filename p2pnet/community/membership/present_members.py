@@ -20,7 +20,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.records.community import Community
 from p2pnet.records.invitations import SEATS_MAX, invitation_key, sign_invitation
 from p2pnet.records.seats import ALL_SEATS_MAX, is_majority
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 from p2pnet.v1.invitations_pb2 import InvitationsRequest, InvitationTerms
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
@@ -69,7 +69,9 @@ async def _members(session: Session, community: Community, known: TableReplies) 
     """Those with credits come first, so that a flood of new keys cannot take their seats."""
     overview = await ask_overview(session, known.nodes, OverviewRequest(all_credits=True))
     credited = [row.peer_id for row in sorted(overview.credits, key=lambda row: -row.samples)]
-    records = (Advert.FromString(row.advert.payload) for row in await session.members())
+    records = (
+        MemberRecord.FromString(row.member_record.payload) for row in await session.members()
+    )
     joined = {record.peer_id: record.capabilities.community for record in records}
     ours = community.community_id
     found = dict.fromkeys((*credited, *known.members, *joined))

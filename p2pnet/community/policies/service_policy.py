@@ -28,7 +28,7 @@ from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import RevokedBy, revocations_id
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.policy import OpenSwarm, Policy
+from p2pnet.records.policy import Policy, SwarmPolicy
 from p2pnet.records.proposals import board_id, id_of, open_list_or_proposal
 from p2pnet.records.service import Service, ServiceTracker, Verdict, to_json
 from p2pnet.v1 import control_pb2, records_pb2
@@ -70,7 +70,7 @@ class ServiceFollower(PolicySource):
     def policy(self) -> Policy:
         service = self._newest.service
         if service is None or (community := Community.of(service)) is None:
-            return OpenSwarm(self._newest.serves)
+            return SwarmPolicy(self._newest.serves)
         return replace(community, revoked=RevokedBy(service.governors, self._lists.known.owners))
 
     def member_seen(self, peer_id: str, capabilities: Capabilities) -> None:

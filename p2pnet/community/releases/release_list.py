@@ -29,7 +29,7 @@ from p2pnet.records.dataset_sources import has_source
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
-from p2pnet.training.data.data_sources import MEM_SCHEME
+from p2pnet.training.data.training_data import MEM_SCHEME
 from p2pnet.training.jobs import with_reward
 from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.v1.records_pb2 import Dataset, Release

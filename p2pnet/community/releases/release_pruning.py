@@ -25,7 +25,7 @@ from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.stored_networks import is_storable
 from p2pnet.records.charter import LAPSE_MS
-from p2pnet.records.policy import OPEN_SWARM
+from p2pnet.records.policy import SWARM_POLICY
 from p2pnet.records.release_numbers import NumberedRelease, identity_of, number_in, select
 from p2pnet.v1.records_pb2 import Manifest, Release
 
@@ -88,7 +88,7 @@ async def _prunable(
         raise UsageError(f"{title} is the current release, so it cannot be pruned")
     if identity_of(found.release) in map(identity_of, _proposed(state, Stage.OPEN)):
         raise UsageError(f"an open proposal rolls back to {title}: see `p2pnet proposals`")
-    network = await find_release(session, found.release, state.community or OPEN_SWARM)
+    network = await find_release(session, found.release, state.community or SWARM_POLICY)
     if network is None or await find_logs(session, network.network_id, closed=True):
         raise NotFoundError(f"{title} is pruned already, or no online peer has it")
     assert network.manifest is not None

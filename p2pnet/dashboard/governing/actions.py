@@ -23,7 +23,7 @@ from p2pnet.dashboard.governing.files import Files
 from p2pnet.dashboard.local_view import pick
 from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.data.references import with_choice
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.fine_tuning import USUAL_ADAPTER
 
 # These patterns exclude paths and URLs, which the commands would read, and flags.

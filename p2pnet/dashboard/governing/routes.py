@@ -19,12 +19,14 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import default_data_dir
 from p2pnet.base.tasks import cancellable
 from p2pnet.community.charters import charters
+from p2pnet.dashboard.governing import spreadsheets
 from p2pnet.dashboard.governing.actions import ACTIONS, Action, Contribute
 from p2pnet.dashboard.governing.files import Files
 from p2pnet.dashboard.governing.runner import ActionRunner
 from p2pnet.errors import UsageError
 from p2pnet.gossip.statements import NODE_NAME_CHARS_MAX
 from p2pnet.http_api.http_owner import Owner
+from p2pnet.language.feedback.contributing import who_reads
 from p2pnet.platforms.terminal import command_line
 
 Join = Callable[[str, str], None]  # takes an invitation and the machine's name, and blocks
@@ -124,16 +126,11 @@ class GoverningRoutes:
 
     async def upload(self, request: web.Request) -> web.Response:
         """POST /uploads?name=FILE, with a spreadsheet as the body. It stays on this machine."""
-        from p2pnet.dashboard.governing import spreadsheets
-
         name, folders = request.query.get("name", ""), self._files.uploads
         return web.json_response(await spreadsheets.receive(folders, name, request.content))
 
     async def preview(self, request: web.Request) -> web.Response:
         """POST /uploads/preview: what the action `contribute` would share, given its values."""
-        from p2pnet.dashboard.governing import spreadsheets
-        from p2pnet.language.feedback.contributing import who_reads
-
         chosen = Contribute.model_validate_json(await request.read(), context=self._files)
         found = await cancellable(spreadsheets.preview, chosen.path(), chosen.inputs, chosen.reply)
         return web.json_response(found | {"readers": await who_reads(self._client.session)})

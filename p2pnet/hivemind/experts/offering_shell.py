@@ -162,7 +162,7 @@ class Offering:
                 row.vnode,
                 row.peer_id,
                 tuple(row.addrs),
-                row.epoch,
+                row.term,
                 row.role,
                 row.cid,
                 now + row.expires_in_s,

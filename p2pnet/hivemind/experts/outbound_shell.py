@@ -62,7 +62,7 @@ class _Remote:
 
 async def run_outbound(session: Session, daemon: Daemon) -> None:
     """Performs the node's calls until cancelled, reconnecting if the node goes away."""
-    outward, attaching = _Outbound(session, daemon), control_pb2.NeighbourRequest(kind=HIVEMIND)
+    outward, attaching = _Outbound(session, daemon), control_pb2.AttachGatewayRequest(kind=HIVEMIND)
     backoff = Backoff(ATTACH_RETRY_S, ATTACH_RETRY_MAX_S)
     while True:
         await daemon.up()
@@ -94,9 +94,9 @@ class _Outbound:
         self._remotes: dict[str, _Remote] = {}
         self._failed: dict[str, None] = {}  # uids to look up again
 
-    async def carry_out(self, attached: bytes, call: control_pb2.NeighbourCall) -> None:
+    async def carry_out(self, attached: bytes, call: control_pb2.GatewayCall) -> None:
         """Performs one call, and sends the result or refusal to the node."""
-        answer = control_pb2.NeighbourAnswer(attached=attached, id=call.id)
+        answer = control_pb2.GatewayAnswer(attached=attached, id=call.id)
         limit_s = max(FAILURE_REPLY_S, call.timeout_ms / 1000 - FAILURE_REPLY_S)
         try:
             async with asyncio.timeout(limit_s), self._semaphore:
@@ -120,7 +120,7 @@ class _Outbound:
         except P2PNetError as error:  # the node will repeat the call
             logger.info("the answer of %s did not reach the node: %s", call.expert, error)
 
-    async def _make(self, call: control_pb2.NeighbourCall, timeout_s: float) -> Array:
+    async def _make(self, call: control_pb2.GatewayCall, timeout_s: float) -> Array:
         uid, backward = call.expert, call.backward
         arrays = [unpack_inline(tensor, bytes_max=CALL_BYTES_MAX) for tensor in call.tensors]
         if any(array.dtype != DTYPE for array in arrays):

@@ -16,7 +16,7 @@ from p2pnet.base.installation import install_command
 from p2pnet.errors import SpecError, UsageError
 
 MAGIC = b"GGUF"
-HEADER_BYTES_MAX = 64 << 20  # Gemma 4's vocabulary of 262,144 tokens takes 16 MB
+METADATA_BYTES_MAX = 64 << 20  # Gemma 4's vocabulary of 262,144 tokens takes 16 MB
 _DIMS_MAX = 4
 _STRING, _ARRAY = 8, 9
 _NUMBERS = {
@@ -78,8 +78,8 @@ class _Reader:
 
     def bytes(self, count: int) -> bytes:
         self.position += count
-        if self.position > HEADER_BYTES_MAX:
-            raise damaged(self._name, f"its header is larger than {HEADER_BYTES_MAX >> 20} MiB")
+        if self.position > METADATA_BYTES_MAX:
+            raise damaged(self._name, f"its header is larger than {METADATA_BYTES_MAX >> 20} MiB")
         found = self._read(count)
         if len(found) < count:
             raise damaged(self._name, "it ends within its header")

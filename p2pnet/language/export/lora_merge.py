@@ -27,7 +27,7 @@ from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import JSON_BYTES_MAX, from_json, packed_as
 from p2pnet.graph.draft import WEIGHTS
 from p2pnet.hops.tensors import Array
-from p2pnet.v1.kept_pb2 import KeptMerge
+from p2pnet.v1.stored_pb2 import MergePatch
 from p2pnet.vnode.quantization import BFLOAT16, INT4, INT8, can_quantize, quantize
 from p2pnet.vnode.state import BUFFER, PARAM, encode_state, view_state
 from p2pnet.vnode.stored_weights import FLOAT32, StoredWeight, stored_weights
@@ -144,13 +144,13 @@ def patch_for(graph_json: bytes, vnode: str, adapter: bytes) -> bytes:
         tensors = view_state(adapter)[0]
         params = {name: each for name, each in tensors.items() if name.startswith(PARAM)}
         adapter = encode_state(params, 0)
-    patch = KeptMerge(graph=zlib.compress(graph_json), vnode=vnode, adapter=adapter)
+    patch = MergePatch(graph=zlib.compress(graph_json), vnode=vnode, adapter=adapter)
     return patch.SerializeToString(deterministic=True)
 
 
 def apply_patch(base: bytes, patch: bytes) -> bytes:
     """A VNode's state in a release. The patch may be a peer's; raises MalformedError."""
-    kept = parse_message(KeptMerge, patch)
+    kept = parse_message(MergePatch, patch)
     try:
         graph = _parse_graph(zlib.decompressobj().decompress(kept.graph, JSON_BYTES_MAX + 1))
         _check_shapes(graph.node(kept.vnode), base)

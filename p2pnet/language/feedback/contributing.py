@@ -116,7 +116,7 @@ async def contribute(
             await with_timeout(datasets.drop(session, owner, earlier.dataset_id))
         except P2PNetError as error:
             logger.warning("your earlier contribution %s stays: %s", earlier.about.name, error)
-    row = await row_of(session, dataset, await datasets.keepers(session, dataset))
+    row = await row_of(session, dataset, await datasets.holders_of(session, dataset))
     return row | {"examples": list(examples)}
 
 

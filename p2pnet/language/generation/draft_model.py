@@ -31,7 +31,7 @@ from p2pnet.vnode.inference.top_logits import TopLogits
 LOAD_POLL_S = 0.5  # between polls while the node loads the model
 DRAFT_RETRY_S = 30.0  # before retrying after a failure
 DRAFT_S = 2.0  # a draft that takes longer is useless
-_TOP_LOGITS = TopLogits(best=256)  # the draft model samples among these
+_TOP_LOGITS = TopLogits(top_k=256)  # the draft model samples among these
 BEHIND_MAX = 2 * DRAFT_TOKENS_MAX  # tokens that it may prefill while drafting
 
 Load = Callable[[], Awaitable[InferenceRouter | None]]
@@ -142,7 +142,7 @@ class DraftModel:
             await self._read(text, TOKEN_GIVE_UP_S)
 
     async def _read(
-        self, text: Array, limit_s: float, writing: Writing | None = None
+        self, text: Array, limit_s: float, generation: Writing | None = None
     ) -> Array | None:
         """Like `TextSession.read`, but returns None on failure."""
         if self._session is None:
@@ -150,7 +150,7 @@ class DraftModel:
         try:
             async with asyncio.timeout(limit_s):
                 return await self._session.read(
-                    self._tail(text), _TOP_LOGITS, ahead=False, writing=writing
+                    self._tail(text), _TOP_LOGITS, ahead=False, generation=generation
                 )
         except (P2PNetError, TimeoutError) as error:
             self._failed(str(error) or f"it took longer than {limit_s:g} s")

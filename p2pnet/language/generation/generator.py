@@ -208,11 +208,11 @@ class TextGenerator:
         if not self._together or sampling.bias or matcher:
             choice = ALL_LOGITS
         elif top_logprobs is None:
-            choice = TopLogits(best=_effective_top_k(sampling))
+            choice = TopLogits(top_k=_effective_top_k(sampling))
         elif sampling.repetition != 1.0:  # this penalty applies to logits, not logprobs
             choice = ALL_LOGITS
         else:
-            choice = TopLogits(likeliest=max(BATCHED_TOP_K, sampling.top_k))
+            choice = TopLogits(top_logprobs=max(BATCHED_TOP_K, sampling.top_k))
         needs_logits = sampling.bias or matcher or top_logprobs is not None
         session = self._session_for(window)
         try:
@@ -227,9 +227,9 @@ class TextGenerator:
                 draft_model, ahead = None, self._budget.is_quiet
                 if ahead and self._draft_model is not None and self._draft_model.follow(window):
                     draft_model = partial(self._draft_model.draft, sampler)
-                writing = None if needs_logits else Writing(sampler, left, self.tokenizer.ends)
+                generation = None if needs_logits else Writing(sampler, left, self.tokenizer.ends)
                 logits = await session.read(
-                    window, choice, ahead=ahead, draft_model=draft_model, writing=writing
+                    window, choice, ahead=ahead, draft_model=draft_model, generation=generation
                 )
                 token, logprob = sampler.choose(logits), None
                 if top_logprobs is not None:
@@ -247,7 +247,7 @@ class TextGenerator:
         Raises like `score`.
         """
         self._check_generates()
-        session, top = self._session_for(np.array(prompt, np.int64)), TopLogits(best=BATCHED_TOP_K)
+        session, top = self._session_for(np.array(prompt, np.int64)), TopLogits(top_k=BATCHED_TOP_K)
         probability, fed = 1.0, 0
         try:
             while labels.branches:

@@ -48,7 +48,7 @@ class Writing:
     tokens: int
     ends: Collection[int] = ()
 
-    def to_proto(self, count: int) -> vnode_pb2.Writing:
+    def to_proto(self, count: int) -> vnode_pb2.Generation:
         """The request to sample up to `count` of these tokens."""
         return self.sampler.to_proto(min(count, self.tokens), self.ends)
 
@@ -207,7 +207,7 @@ class TextSession:
         *,
         ahead: bool,
         draft_model: DraftFunction | None = None,
-        writing: Writing | None = None,
+        generation: Writing | None = None,
     ) -> Array:
         """The next token's logits, reduced to `choice`; or, as a scalar, the token itself.
 
@@ -228,7 +228,7 @@ class TextSession:
         if is_decode:
             room = min(self._graph.context_tokens - len(window), self._graph.part_tokens - 1)
             room = room if ahead and self._can_rewind else 0
-            host = writing is not None and self._host_samples
+            host = generation is not None and self._host_samples
             model = bool(draft_model and room)
             draft = self._speculator.draft(window, room, model=model, host=host)
             if draft_model is not None and draft.from_model:
@@ -237,9 +237,11 @@ class TextSession:
             whole = np.append(window, draft.tokens)
         while True:
             drafted = len(whole) - len(window)
-            request = None if writing is None or drafted else writing.to_proto(1 + draft.written)
+            request = (
+                None if generation is None or drafted else generation.to_proto(1 + draft.written)
+            )
             found = await self._advance(
-                whole, choice, patience, last=not drafted, drafted=drafted, writing=request
+                whole, choice, patience, last=not drafted, drafted=drafted, generation=request
             )
             if found is None:
                 is_decode, whole = False, window
@@ -258,7 +260,7 @@ class TextSession:
         known, following, patience = 0, (*window[1:].tolist(), 0), self._patience()
         while known < len(window):
             end = self.tokens + self._graph.part_tokens
-            choice = TopLogits(likeliest=max(1, count), next=following[self.tokens : end])
+            choice = TopLogits(top_logprobs=max(1, count), next=following[self.tokens : end])
             logits = await self._advance(window, choice, patience)
             if logits is not None and self.tokens > known:  # a lost session starts over
                 yield log_softmax(logits[known - self.tokens :])
@@ -284,7 +286,7 @@ class TextSession:
         *,
         last: bool = False,
         drafted: int = 0,
-        writing: vnode_pb2.Writing | None = None,
+        generation: vnode_pb2.Generation | None = None,
     ) -> Array | None:
         """Feeds the next chunk of a text; returns the logits after each token, or after the `last`.
 
@@ -303,7 +305,7 @@ class TextSession:
             last=last and (self._together or self._graph.context > 0),
             together=self._together,
             choice=choice,
-            writing=writing if self._host_samples and end == len(window) else None,
+            generation=generation if self._host_samples and end == len(window) else None,
             background=self._background,
         )
         self._cached = self._cached[:0]  # until the reply arrives
@@ -320,6 +322,6 @@ class TextSession:
             self._evictions = None
         found: Array = output[0]
         self._cached = window[:end] if found.ndim > 1 else np.append(window, found[:-1])
-        if part.writing is not None:
+        if part.generation is not None:
             self._host_samples = found.ndim == 1
         return found

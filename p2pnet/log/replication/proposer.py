@@ -308,7 +308,7 @@ class Proposer:
     def _decided(self, entry: common_pb2.Signed, proof: log_pb2.Proof) -> list[Effect]:
         self._done = True
         old = self._replicas
-        new = [replica for replica in parse_entry(entry).keepers if replica not in old]
+        new = [replica for replica in parse_entry(entry).log_replicas if replica not in old]
         proofs = {**self._proofs, parse_entry(entry).slot: proof}
         tail = learn_requests(self._network_id, [entry], proofs)
         everything = learn_requests(self._network_id, [*self._history.entries, entry], proofs)

@@ -228,8 +228,8 @@ class LogReader:
     def _answered(self, replica: str, reply: log_pb2.ReadLogReply) -> list[Effect]:
         pending = self._asked.pop(replica)
         is_at_end = self._pagers[replica].answered(reply)
-        if reply.keepers:
-            return self._hint_received(replica, reply.keepers)
+        if reply.log_replicas:
+            return self._hint_received(replica, reply.log_replicas)
         if is_at_end:
             self._complete[replica] = None
             return []

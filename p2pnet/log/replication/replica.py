@@ -235,7 +235,7 @@ class LogReplica:
         if not log.history.entries:
             # Otherwise any peer could create logs here for networks that do not exist.
             self._check_granted(request.network_id, request.manifest, caller)
-            self._check_named(open_manifest_of(request.network_id, request.manifest).keepers)
+            self._check_named(open_manifest_of(request.network_id, request.manifest).log_replicas)
         ballot = self._ballot(caller, request.ballot, log, wall_ms)
         # Never promise the same ballot twice: a restarted proposer may reuse it for another
         # entry.
@@ -330,9 +330,9 @@ class LogReplica:
         gone = self._gone.get(request.network_id)
         if gone is not None and next_slot < gone.next_slot and not decided:
             # An empty reply means "no more entries"; from a quorum it would mean an empty log.
-            if not gone.keepers or gone.closed:
+            if not gone.log_replicas or gone.closed:
                 raise evicted_error(gone)
-            reply.keepers.extend(gone.keepers)
+            reply.log_replicas.extend(gone.log_replicas)
         return reply
 
     def _list(self, name: str) -> log_pb2.ListLogsReply:
@@ -343,7 +343,7 @@ class LogReplica:
                 reply.logs.add(
                     network_id=history.network_id,
                     name=manifest.name,
-                    keepers=history.log_replicas or manifest.keepers,
+                    log_replicas=history.log_replicas or manifest.log_replicas,
                     next_slot=history.next_slot,
                     closed=history.closing is not None,
                     community=manifest.community,

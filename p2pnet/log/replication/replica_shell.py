@@ -19,7 +19,7 @@ from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.replication.replica import Forget, LogReplica, Persist, Reply, Requested
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.platforms import files
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.records.readers import may_read_network, who_reads_network
 from p2pnet.v1 import ReplyT, common_pb2, log_pb2
 
@@ -27,7 +27,7 @@ _SLOT_BYTES_MAX = 8 << 20
 
 
 class LogReplicaService:
-    """The gRPC service `Keeper`. Lives on the gRPC thread and handles one request at a time.
+    """The service `LogReplica`. Lives on the gRPC thread and handles one request at a time.
 
     Files: `<dir>/<network id>/<slot>`, each written atomically and synced.
 
@@ -43,7 +43,7 @@ class LogReplicaService:
         Raises:
             LocalError: names a damaged file; nothing is deleted.
         """
-        self.policy: Callable[[], Policy] = lambda: OPEN_SWARM
+        self.policy: Callable[[], Policy] = lambda: SWARM_POLICY
         self._me, self._directory = key.peer_id, directory
         self._emit = emit
         self._core = LogReplica.load(key, _read_all(directory))
@@ -54,7 +54,7 @@ class LogReplicaService:
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC methods."""
         calls = self._prepare, self._accept, self._learn, self._read_log, self._list_logs
-        return {"Keeper": served(*calls)}
+        return {"LogReplica": served(*calls)}
 
     def histories(self) -> list[History]:
         """Every log stored here, sorted by network id; read-only."""

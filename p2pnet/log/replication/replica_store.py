@@ -9,7 +9,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import BUSY, CLOSED, NO_MEMORY, NOT_HOSTED
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import BallotKey, add_decided, add_proof
-from p2pnet.v1 import common_pb2, kept_pb2, log_pb2
+from p2pnet.v1 import common_pb2, log_pb2, stored_pb2
 
 NEEDED = 4
 
@@ -70,7 +70,7 @@ class AcceptorLog:
         return 2
 
 
-Tombstone = kept_pb2.KeptGone  # what a replica remembers of an evicted log
+Tombstone = stored_pb2.EvictedLog  # what a replica remembers of an evicted log
 
 
 def tombstone_of(log: AcceptorLog, before: Tombstone | None) -> Tombstone:
@@ -81,7 +81,7 @@ def tombstone_of(log: AcceptorLog, before: Tombstone | None) -> Tombstone:
     next_slot, is_closed = max(2, history.next_slot), history.closing is not None
     if before is not None and before.next_slot > next_slot:
         return before
-    return Tombstone(next_slot=next_slot, keepers=history.log_replicas, closed=is_closed)
+    return Tombstone(next_slot=next_slot, log_replicas=history.log_replicas, closed=is_closed)
 
 
 def decided_record(signed: common_pb2.Signed, proof: log_pb2.Proof) -> bytes:

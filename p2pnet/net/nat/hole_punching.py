@@ -100,7 +100,7 @@ class HolePuncher:
         meet = self._reverse if self.direct() else self._punch
         try:
             with trio.fail_after(MEET_S):
-                return await meet(peer_id, reach_pb2.MeetRequest(id=key, number=number))
+                return await meet(peer_id, reach_pb2.DirectConnectionRequest(id=key, number=number))
         except (OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
             raise UnreachableError(
                 f"no direct connection to peer {short(peer_id)}: {error!r}"
@@ -142,10 +142,12 @@ class HolePuncher:
         self.nursery.start_soon(_splice_first_client, server, stream)
         return f"127.0.0.1:{server.getsockname()[1]}", how
 
-    async def _ask(self, peer_id: str, request: reach_pb2.MeetRequest) -> reach_pb2.MeetReply:
+    async def _ask(
+        self, peer_id: str, request: reach_pb2.DirectConnectionRequest
+    ) -> reach_pb2.DirectConnectionReply:
         message = request.SerializeToString()
         answer = await self.network.request(peer_id, MEET, message, timeout_s=MEET_S)
-        reply = parse_message(reach_pb2.MeetReply, answer)
+        reply = parse_message(reach_pb2.DirectConnectionReply, answer)
         if reply.refusal:
             raise UnreachableError(f"peer {short(peer_id)}: {reply.refusal[:200]}")
         return reply
@@ -153,7 +155,7 @@ class HolePuncher:
     # Connection reversal
 
     async def _reverse(
-        self, peer_id: str, request: reach_pb2.MeetRequest
+        self, peer_id: str, request: reach_pb2.DirectConnectionRequest
     ) -> tuple[trio.SocketStream, str]:
         request.addrs.extend(self.network.addrs()[:PUNCH_ADDRS_MAX])
         with self._expected.expect(request.id) as arrived:
@@ -183,7 +185,7 @@ class HolePuncher:
     # Hole punching
 
     async def _punch(
-        self, peer_id: str, request: reach_pb2.MeetRequest
+        self, peer_id: str, request: reach_pb2.DirectConnectionRequest
     ) -> tuple[trio.SocketStream, str]:
         async with self._open_mapping() as (port, outside):
             request.outside = outside
@@ -232,10 +234,10 @@ class HolePuncher:
     # Serving other peers
 
     async def _on_request(self, peer_id: str, message: bytes) -> bytes:
-        request = parse_message(reach_pb2.MeetRequest, message)
+        request = parse_message(reach_pb2.DirectConnectionRequest, message)
         if len(request.id) != _ID_BYTES or request.number >= len(self.ports):
             raise MalformedError("a request for a direct connection is invalid")
-        reply = reach_pb2.MeetReply()
+        reply = reach_pb2.DirectConnectionReply()
         if self.served >= PUNCHED_MAX or self._served[peer_id] >= PEER_SERVED_MAX:
             reply.refusal = "this peer has reached its limit of direct connections"
         else:
@@ -261,7 +263,7 @@ class HolePuncher:
     async def _serve(
         self,
         peer_id: str,
-        request: reach_pb2.MeetRequest,
+        request: reach_pb2.DirectConnectionRequest,
         task_status: TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Opens the connection that a peer requested, and splices it to the requested listener."""

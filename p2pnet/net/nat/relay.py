@@ -162,7 +162,7 @@ class Relay:
         reservation.scope.deadline = trio.current_time() + RESERVED_S
         rate = int(min(self.pace.bytes_per_s, _RATE_MAX))
         port = self._own_port(peer_id)
-        return reach_pb2.RelayReply(ports=reservation.ports, meet=port, bytes_per_s=rate)
+        return reach_pb2.RelayReply(ports=reservation.ports, pickup_port=port, bytes_per_s=rate)
 
     def _own_port(self, peer_id: str) -> int:
         """The libp2p port that this node announces for the IP version that a peer uses."""
@@ -355,7 +355,7 @@ class RelayClient:
         self.network.serve(RELAYED_PROTOCOL, self._on_call)
 
     @property
-    def ways(self) -> tuple[RelayRoute, ...]:
+    def routes(self) -> tuple[RelayRoute, ...]:
         """The routes of the relays currently in use."""
         return tuple(self._routes.values())
 
@@ -374,7 +374,7 @@ class RelayClient:
                 raise UnreachableError(f"peer {short(relay)}: {reply.refusal[:200]}")
             ports = tuple(reply.ports)
             if len(ports) != len(self.ports) or not all(
-                0 < port < 65536 for port in (*ports, reply.meet)
+                0 < port < 65536 for port in (*ports, reply.pickup_port)
             ):
                 raise MalformedError(f"relay {short(relay)} names invalid ports")
             host = parse(self.network.seen_at(relay)).host
@@ -382,7 +382,7 @@ class RelayClient:
             self._routes.pop(relay, None)
             raise
         tunnelled = relay in self._routes and self._routes[relay].tunnelled
-        route = RelayRoute(relay, host, ports, reply.meet, reply.bytes_per_s, tunnelled)
+        route = RelayRoute(relay, host, ports, reply.pickup_port, reply.bytes_per_s, tunnelled)
         self._routes[relay] = route
         return route
 

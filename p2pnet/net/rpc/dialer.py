@@ -32,6 +32,7 @@ from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, Unreachabl
 from p2pnet.net.identity import SERVER_NAME, pem_of
 from p2pnet.net.nat import tunnel
 from p2pnet.net.network import NEXT_DIAL_S
+from p2pnet.net.rpc import local
 from p2pnet.net.rpc.authentication import (
     PROTOCOL_VERSIONS,
     SESSION_METADATA,
@@ -194,8 +195,6 @@ class TcpDialer:
         async def ask(channel: Channel, metadata: Metadata, left_s: float) -> Stream[M]:
             offer = None
             if method == LOCAL_METHOD and self.bandwidth is None:
-                from p2pnet.net.rpc import local
-
                 offer = local.offer(channel.target, sha256(contact.certificate_der))
             with closing(offer) if offer else nullcontext():
                 return await channel.open(

@@ -167,7 +167,7 @@ def refusal_for(error: Exception) -> common_pb2.Refusal:
     return common_pb2.Refusal(
         code=common_pb2.RefusalCode.Name(code),
         detail=redacted(refusal_of(error)[1]),
-        epoch=term,
+        term=term,
         host=host,
     )
 

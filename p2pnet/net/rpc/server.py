@@ -31,7 +31,7 @@ from p2pnet.errors import (
 from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.net.identity import ServerCertificate
 from p2pnet.net.origins import observed_group
-from p2pnet.net.rpc import control_socket
+from p2pnet.net.rpc import control_socket, local
 from p2pnet.net.rpc.authentication import (
     PROTOCOL_VERSIONS,
     SECRET_BYTES,
@@ -49,6 +49,7 @@ from p2pnet.net.rpc.channel import (
 )
 from p2pnet.net.rpc.connection_gate import UNSCANNED_MAX, ConnectionGate, DescriptorGate
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, method_for, refusal_of
+from p2pnet.net.rpc.proxy_gate import LOOPBACK, ProxyGate
 from p2pnet.net.rpc.throttle import CallThrottle
 from p2pnet.net.traffic import GRPC, GRPC_CONNECTION_BYTES, ByteCounter
 from p2pnet.platforms import sockets
@@ -134,8 +135,6 @@ class RpcServer:
                     server.add_secure_port(address, credentials)
                 gate = DescriptorGate(port)
             else:
-                from p2pnet.net.rpc.proxy_gate import LOOPBACK, ProxyGate
-
                 inner_port = server.add_secure_port(f"{LOOPBACK}:0", credentials)
                 gate = ProxyGate(hosts, int(address.rpartition(":")[2]), inner_port)
                 port = gate.port
@@ -261,7 +260,6 @@ class _Dispatcher(grpc.GenericRpcHandler):
         """Takes up an offer of the local transport, if the caller has made one and is local."""
         if self.sessions is None or not isinstance(offer, bytes):
             return None
-        from p2pnet.net.rpc import local
 
         return local.connect(offer, self.addresses, self.sessions.certificate_digest)
 

@@ -15,11 +15,14 @@ from p2pnet.errors import ResourceError, UnreachableError, UsageError
 from p2pnet.net import identity
 from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.closed_swarm import ClosedSwarm
+from p2pnet.node.community.privacy import Privacy
+from p2pnet.node.community.seat_claim import SeatClaimer
 from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.connectivity import Connectivity
 from p2pnet.node.node_config import NO_STATE_URL, NodeListener
 from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import LocalOrchestrator, Roles, Services
+from p2pnet.records.member_keys import sign_node
 from p2pnet.v1.control_pb2 import CreateCommunityReply, CreateCommunityRequest
 from p2pnet.v1.records_pb2 import ServiceManifest
 
@@ -101,7 +104,6 @@ class CommunityShell:
     async def follow_invitations(self) -> None:
         """In a community, replicates invitations and claims this node's seat, until cancelled."""
         await self._is_member.wait()
-        from p2pnet.node.community.seat_claim import SeatClaimer
 
         node = self._node
         node.bridge.thread.start_soon(node.seats.start)
@@ -111,8 +113,6 @@ class CommunityShell:
 
     @cached_property
     def _privacy(self) -> Privacy:
-        from p2pnet.node.community.privacy import Privacy
-
         return Privacy(self._node, self._user)
 
     async def close(self) -> None:
@@ -123,7 +123,7 @@ class CommunityShell:
     def advertise(self) -> None:
         """Puts the node's community into its member record, and serves what only members do.
 
-        Peers take a node without one for a host of an open swarm, so even the first record has it.
+        Peers take a node without one for a host of a swarm, so even the first record has it.
         """
         record, policy = self._node.record, self._node.policy()
         if policy.community_id and not (self._is_member.is_set() or self._node.config.client):
@@ -172,7 +172,6 @@ class CommunityShell:
         except ResourceError as error:
             logger.warning("other members cannot see your key as a governor: %s", error)
             return b""
-        from p2pnet.records.member_keys import sign_node
 
         return sign_node(user, node.keypair.peer_id)
 

@@ -11,12 +11,14 @@ import trio
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.multiaddr import can_dial, in_url, is_private, named, parse
 from p2pnet.net.nat.hole_punching import HolePuncher
+from p2pnet.net.nat.pcp import PcpClient
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.nat.relay_selection import RELAYED_PEERS_MAX, TRUSTED_RELAYED_MAX
 from p2pnet.net.nat.tunnel import LIBP2P_LISTENER, TARGET_PREFIX
 from p2pnet.net.traffic import RELAYED
 from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
+from p2pnet.node.nat.port_forwarding import PortForwarder
 from p2pnet.node.nat.reachability import BY_RELAY, DIRECT, Reachability
 from p2pnet.v1.control_pb2 import CheckReachReply
 
@@ -64,7 +66,6 @@ class Connectivity:
             return
         router = None
         if config.maps_ports:
-            from p2pnet.net.nat.pcp import PcpClient
             from p2pnet.net.nat.port_mapping import Router
 
             pcp = PcpClient(secret=node.keypair.seed)
@@ -86,8 +87,6 @@ class Connectivity:
     @cached_property
     def forwarder(self) -> PortForwarder:
         """Leads this user's commands to peers behind NAT. It is loaded when one first asks."""
-        from p2pnet.node.nat.port_forwarding import PortForwarder
-
         return PortForwarder(self._nursery, self.puncher, self._node.gossip.member_record_of)
 
     @property
@@ -125,9 +124,9 @@ class Connectivity:
             route.works = await self.puncher.leads_here(host, port, behind)
 
         async with trio.open_nursery() as nursery:
-            for way in () if self.reach is None else self.reach.ways:
-                route, end = reply.relays.add(peer_id=way.relay), parse(way.addr)
-                nursery.start_soon(test, route, end.host, end.port, me if way.tunnelled else "")
+            for used in () if self.reach is None else self.reach.routes:
+                route, end = reply.relays.add(peer_id=used.relay), parse(used.addr)
+                nursery.start_soon(test, route, end.host, end.port, me if used.tunnelled else "")
             for member in node.gossip.members():
                 if member.state.live and me in member.member_record.capabilities.relays:
                     route = reply.relayed.add(peer_id=member.peer_id)
@@ -167,7 +166,7 @@ class Connectivity:
         network, gossip = self._node.network, self._node.gossip
         if self.reach.how == DIRECT and (self.reach.addrs() or self._has_public_addr):
             return named(self.reach.addrs(), network.peer_id)
-        relays = [way.relay for way in self.reach.ways]
+        relays = [used.relay for used in self.reach.routes]
         found: list[str] = []
         for peer_id in dict.fromkeys((*relays, *self._dial_back.direct_members())):
             member_record, seen = gossip.member_record_of(peer_id), network.seen_at(peer_id)

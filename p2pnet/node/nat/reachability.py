@@ -71,7 +71,7 @@ class Reachability:
 
     def __post_init__(self) -> None:
         self.how = UNKNOWN
-        self.meets = False
+        self.allows_hole_punching = False
         # relays whose ports are unreachable, with the time to retry
         self._closed: dict[str, float] = {}
         self._closed_for_s: dict[str, float] = {}  # the wait after the next failure
@@ -86,9 +86,9 @@ class Reachability:
         self.network.watch(self._connection_changed)
 
     @property
-    def ways(self) -> tuple[RelayRoute, ...]:
+    def routes(self) -> tuple[RelayRoute, ...]:
         """The relays in use."""
-        return self.relayed.ways
+        return self.relayed.routes
 
     @property
     def can_relay(self) -> bool:
@@ -103,23 +103,23 @@ class Reachability:
     @property
     def _entry_points(self) -> Sequence[RelayRoute | Mapped]:
         """The relays, or the port mapping, whose ports lead to this node."""
-        return self.ways if self._mapped is None else (self._mapped,)
+        return self.routes if self._mapped is None else (self._mapped,)
 
     def addrs(self) -> tuple[str, ...]:
         """Returns the multiaddrs on relays or the router that lead to libp2p here."""
         if self._mapped is not None:
             return (of_socket(self._mapped.host, self._mapped.ports[LIBP2P_LISTENER]),)
-        return tuple(way.addr for way in self.ways)
+        return tuple(route.addr for route in self.routes)
 
     def targets(self) -> tuple[str, ...]:
         """Returns the targets on relays or the router that lead to gRPC here."""
         if self._mapped is not None:
             return (f"{in_url(self._mapped.host)}:{self._mapped.ports[GRPC_LISTENER]}",)
-        return tuple(way.target for way in self.ways)
+        return tuple(route.target for route in self.routes)
 
     def mirrors(self) -> list[str]:
         """Returns the relays' own multiaddrs, which are known to be dialable."""
-        return [addr for way in self.ways if (addr := self.network.seen_at(way.relay))]
+        return [addr for route in self.routes if (addr := self.network.seen_at(route.relay))]
 
     def addrs_changed(self) -> None:
         """Rechecks after this machine's addresses have changed."""
@@ -135,7 +135,7 @@ class Reachability:
                 await self._checked.wait()
 
     def _connection_changed(self, change: ConnectionChange) -> None:
-        if not change.connected and change.peer_id in (way.relay for way in self.ways):
+        if not change.connected and change.peer_id in (route.relay for route in self.routes):
             self._wake.set()  # the relay is gone, or will drop the reservation
 
     async def run(self) -> None:
@@ -143,7 +143,7 @@ class Reachability:
         asked_at = -RECHECK_REACH_S
         while True:
             now = trio.current_time()
-            how, before, entry_points = self.how, self.ways, self._entry_points
+            how, before, entry_points = self.how, self.routes, self._entry_points
             if (
                 self._wake.is_set()
                 or self.how == UNKNOWN
@@ -159,11 +159,11 @@ class Reachability:
             if self.how == BY_RELAY:
                 self._mapped = None
                 await self._renew_relays()
-                if self.ways != before:
-                    self.meets = await self.can_meet()
+                if self.routes != before:
+                    self.allows_hole_punching = await self.can_meet()
             else:
-                for way in before:
-                    self.relayed.leave(way.relay)
+                for route in before:
+                    self.relayed.leave(route.relay)
             if (self.how, self._entry_points) != (how, entry_points):
                 self.changed()
             self._report()
@@ -176,14 +176,14 @@ class Reachability:
 
     @property
     def _lacks_relays(self) -> bool:
-        return self.how == BY_RELAY and not self.ways
+        return self.how == BY_RELAY and not self.routes
 
     @property
     def _router_due_in_s(self) -> float:
         """The time until port mappings are requested or renewed. Relays come first, being faster to
         find.
         """
-        has_sought_relays = bool(self.ways) or self._lacking_since < math.inf
+        has_sought_relays = bool(self.routes) or self._lacking_since < math.inf
         is_untested = self.admits_newcomers() and not self._dial_back.outsider_has_answered
         needed = has_sought_relays or is_untested or self._mapped is not None
         return self._map_at - trio.current_time() if self.router and needed else math.inf
@@ -234,13 +234,13 @@ class Reachability:
 
     async def _renew_relays(self) -> None:
         """Renews the relays in use, and asks further members if there are too few."""
-        using = [way.relay for way in self.ways]
+        using = [route.relay for route in self.routes]
         now = trio.current_time()
         others = [
             peer for peer in self._dial_back.direct_members() if self._closed.get(peer, now) <= now
         ]
         for peer_id in to_ask(using, others, self.rng):
-            if peer_id in using or len(self.ways) < RELAYS:
+            if peer_id in using or len(self.routes) < RELAYS:
                 await self._ask_relay(peer_id, is_new=peer_id not in using)
 
     async def _ask_relay(self, peer_id: str, *, is_new: bool) -> None:
@@ -248,14 +248,14 @@ class Reachability:
         succeeds.
         """
         try:
-            way = await self.relayed.ask(peer_id)
+            route = await self.relayed.ask(peer_id)
         except RemoteError as error:
             logger.info("no relay: %s", error)
             return
-        if not is_new or await self.leads_here(way.host, way.ports[LIBP2P_LISTENER], ""):
+        if not is_new or await self.leads_here(route.host, route.ports[LIBP2P_LISTENER], ""):
             self._closed_for_s.pop(peer_id, None)
             return
-        if await self.leads_here(way.host, way.meet, self.network.peer_id):
+        if await self.leads_here(route.host, route.meet, self.network.peer_id):
             self.relayed.use_tunnel(peer_id)
         else:
             logger.info("no relay: peer %s is busy, or has a firewall", short(peer_id))
@@ -265,7 +265,7 @@ class Reachability:
             keep_latest(self._closed, peer_id, trio.current_time() + wait_s, CLOSED_MAX)
 
     def _report(self) -> None:
-        relays = [way.relay for way in self.ways]
+        relays = [route.relay for route in self.routes]
         now = f"{self.how} {self.is_mapped} {' '.join(sorted(relays))}"
         at = trio.current_time()
         self._lacking_since = min(self._lacking_since, at) if self._lacks_relays else math.inf

@@ -72,7 +72,7 @@ class HostView:
     ip_group: str = ""
     coordinate: Coordinate | None = None
     suspect: bool = False  # suspected by the failure detector
-    neighbours: tuple[str, ...] = ()  # other systems that its gateways reach
+    gateways: tuple[str, ...] = ()  # other systems that its gateways reach
     fingerprint: str = ""  # identifies how it rounds; "" if unknown
     up_bytes_per_s: int = 0
     down_bytes_per_s: int = 0
@@ -201,7 +201,7 @@ def needs_of(graph: CompiledGraph, vnodes: Iterable[str]) -> tuple[str, ...]:
 
 def reaches(host: HostView, needs: Iterable[str]) -> bool:
     """Whether a host has gateways to all of these systems."""
-    return all(kind in host.neighbours for kind in needs)
+    return all(kind in host.gateways for kind in needs)
 
 
 def sources_of(graph: CompiledGraph, vnode: str) -> tuple[str, ...]:
@@ -283,7 +283,7 @@ class Distances:
         both_ns = sum(self.transfer_ns(*ends, size_bytes) for ends in ((one, other), (other, one)))
         return EDGE_NS + self.between_ns(one, other) + both_ns
 
-    def exchange_ns(self, one: int, other: int, size_bytes: int, replicas: int) -> int:
+    def all_reduce_ns(self, one: int, other: int, size_bytes: int, replicas: int) -> int:
         """The time of an all-reduce of gradients of this size among that many replicas."""
         sent = 2 * size_bytes * (replicas - 1) // replicas  # and as many bytes are received
         cpu_ns = 2 * sent * 1_000_000_000 // EXCHANGE_BYTES_PER_S

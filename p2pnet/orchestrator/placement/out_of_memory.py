@@ -23,7 +23,7 @@ from p2pnet.orchestrator.placement.host_memory import (
     shared_bytes,
     with_memory_freed,
 )
-from p2pnet.orchestrator.placement.partitioning import Unit, units_of
+from p2pnet.orchestrator.placement.partitioning import Unit, reports_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,7 @@ def _more_memory(graph: CompiledGraph, hosts: Sequence[HostView], tokens: int = 
     needed = whole - saved(best)
     if not _is_whole(graph):
         # The placer gives up only when each other host has less left than the largest unit.
-        units = [unit.memory_bytes for unit in units_of(graph, tokens)]
+        units = [unit.memory_bytes for unit in reports_of(graph, tokens)]
         once, most = mode_of(graph, tokens).working_bytes(alone=False) + kernels, max(units)
         elsewhere = sum(max(0, host.memory_free_bytes - once - most) for host in others)
         if (rest := once + max(most, sum(units) - elsewhere)) > best.memory_free_bytes:
@@ -150,7 +150,7 @@ def _smaller_batch(graph: CompiledGraph, free_bytes: int, largest_bytes: int) ->
             smaller = replace(graph, batch_max=size)
             if has_default_split(graph):  # as the spec would be compiled with this `batch_max`
                 smaller = replace(smaller, micro_batches=default_micro_batches(smaller))
-            needs = [unit.memory_bytes for unit in units_of(smaller)]
+            needs = [unit.memory_bytes for unit in reports_of(smaller)]
             if sum(needs) <= free_bytes and max(needs) <= largest_bytes:
                 return size
         size //= 2

@@ -9,7 +9,13 @@ from typing import Any
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas
-from p2pnet.graph.memory import KERNEL_BYTES, growth_bytes, host_bytes, lendable_bytes, uses_kernels
+from p2pnet.graph.memory import (
+    KERNEL_BYTES,
+    growth_bytes,
+    host_bytes,
+    shareable_bytes,
+    uses_kernels,
+)
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.packed_memory import activation_bytes
 from p2pnet.graph.round_needs import least_memory_bytes
@@ -34,7 +40,7 @@ def after_import(
         there = [vnode for vnode, peer in placed.items() if peer == host.peer_id]
         here = [vnode for vnode in there if graph.node(vnode).frozen]
         used = taken[host.peer_id] and taken[host.peer_id] + _kernel_bytes(base, host)
-        used -= lendable_bytes(base, there) if here else 0
+        used -= shareable_bytes(base, there) if here else 0
         host = replace(host, memory_free_bytes=max(0, host.memory_free_bytes - used))
         found.append(replace(sharing(graph, host, here), vnodes=host.vnodes))
     return found

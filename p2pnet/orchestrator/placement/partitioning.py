@@ -31,7 +31,7 @@ class Unit:
     needs: tuple[str, ...]
 
 
-def units_of(graph: CompiledGraph, tokens: int = 0) -> list[Unit]:
+def reports_of(graph: CompiledGraph, tokens: int = 0) -> list[Unit]:
     """All units of a network, ordered by their first VNode. For `tokens`, see `mode_of`."""
     together: dict[tuple[str, str], list[str]] = {}
     for vnode in graph.vnodes():
@@ -120,8 +120,8 @@ class Chain:
             ends = range(max(low, wanted - _SHIFT_MAX), min(high, wanted + _SHIFT_MAX) + 1)
             to = hosts[min(number + 1, len(hosts) - 1)].at
 
-            def cost(end: int, way: tuple[int, int] = (host.at, to), at: int = wanted) -> int:
-                wait_ns = self._distances.edge_ns(*way, self._crossing[end])
+            def cost(end: int, edge: tuple[int, int] = (host.at, to), at: int = wanted) -> int:
+                wait_ns = self._distances.edge_ns(*edge, self._crossing[end])
                 return wait_ns // _NEGLIGIBLE_NS * len(self.units) + abs(end - at)
 
             found += [host.at] * (min(ends, key=cost) - len(found))

@@ -36,7 +36,7 @@ from p2pnet.orchestrator.placement.host_memory import (
     with_working_memory,
 )
 from p2pnet.orchestrator.placement.out_of_memory import too_small
-from p2pnet.orchestrator.placement.partitioning import Chain, ChainHost, Unit, units_of
+from p2pnet.orchestrator.placement.partitioning import Chain, ChainHost, Unit, reports_of
 
 # How much faster a step must be to place a network away from its feeder. The measured speeds of
 # identical machines differ by up to 20%.
@@ -148,7 +148,7 @@ class _Search:
             current=current,
             for_token=self._answers,
         )
-        self.units = units_of(graph, tokens)
+        self.units = reports_of(graph, tokens)
         self.assigned: dict[str, str] = {}
         self.unplaced: list[Unit] = []
         self.is_scattered = False
@@ -290,9 +290,9 @@ class _Search:
         def key(at: int) -> tuple[int, tuple[int, int]]:
             if at == begin:
                 return -1, (0, 0)
-            way_ns = self.forecast.distances.edge_ns(begin, at, chain.usual_bytes)
+            transfer_ns = self.forecast.distances.edge_ns(begin, at, chain.usual_bytes)
             hops = max(1, chain.memory[-1] // max(1, self._free[at]))  # if all hosts were like this
-            return self._alone[at][0] + hops * way_ns // _NEGLIGIBLE_NS, self._alone[at][1]
+            return self._alone[at][0] + hops * transfer_ns // _NEGLIGIBLE_NS, self._alone[at][1]
 
         return sorted(range(len(self._hosts)), key=key)
 
@@ -350,7 +350,7 @@ def _tie_breakers(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]
 
 def rejected(graph: CompiledGraph, hosts: Sequence[HostView]) -> Iterator[tuple[str, str, str]]:
     """Yields (VNode, host, reason) for each host that cannot take a VNode."""
-    for unit in units_of(graph):
+    for unit in reports_of(graph):
         need = format_size(unit.memory_bytes)
         need += f" with its group of {len(unit.vnodes)}" if len(unit.vnodes) > 1 else ""
         for host in hosts:

@@ -29,7 +29,7 @@ from p2pnet.orchestrator.placement.cost_model import (
 )
 from p2pnet.orchestrator.placement.host_memory import shared_bytes, with_working_memory
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
-from p2pnet.orchestrator.placement.partitioning import units_of
+from p2pnet.orchestrator.placement.partitioning import reports_of
 from p2pnet.orchestrator.placement.placer import place
 from p2pnet.v1.records_pb2 import Limits
 
@@ -87,7 +87,7 @@ def add_replicas(
     chosen: dict[str, tuple[str, ...]] = {vnode: (host,) for vnode, host in placed.items()}
     used = dict.fromkeys(placed.values())
     load = dict.fromkeys(free, 0)
-    for unit in units_of(graph):
+    for unit in reports_of(graph):
         first = unit.vnodes[0]
         taken = [placed[first]]
         reaching = [host.peer_id for host in usable if reaches(host, unit.needs)]
@@ -168,7 +168,7 @@ def place_replicas(
                 break
         found.append(row)
         if number == 0 and wanted > 1:
-            adds_ns = _exchanges_ns(graph, hosts, row[graph.vnodes()[0]], wanted)
+            adds_ns = _all_reduces_ns(graph, hosts, row[graph.vnodes()[0]], wanted)
         for peer in dict.fromkeys(row.values()):
             used[left.pop(peer).ip_group] += 1
             most -= 1
@@ -186,14 +186,14 @@ def _narrow(attempt: Callable[..., dict[str, str]], fewest: int, most: int) -> d
     return attempt(hosts_max=fewest)
 
 
-def _exchanges_ns(
+def _all_reduces_ns(
     graph: CompiledGraph, hosts: Sequence[HostView], first: str, replicas: int
 ) -> dict[str, int]:
     """For each host, the time of an all-reduce with the host `first`."""
     distances, size = Distances(hosts), gradient_bytes(graph)
     index = distances.index
     return {
-        peer: 0 if peer == first else distances.exchange_ns(index[first], number, size, replicas)
+        peer: 0 if peer == first else distances.all_reduce_ns(index[first], number, size, replicas)
         for peer, number in index.items()
     }
 
@@ -232,8 +232,8 @@ def predict_replicated(
     compute_s = max(*rows_s, slowed(loads) / 1e9)
     exchange_s = 0.0
     if count > 1:
-        ways = _exchanges_ns(graph, hosts, replicas[graph.vnodes()[0]][0], count)
-        exchange_s = max(ways[peer] for row in all_rows[1:] for peer in row.values()) / 1e9
+        all_reduce_ns = _all_reduces_ns(graph, hosts, replicas[graph.vnodes()[0]][0], count)
+        exchange_s = max(all_reduce_ns[peer] for row in all_rows[1:] for peer in row.values()) / 1e9
     return ReplicatedStep(count, compute_s + exchange_s, exchange_s, replicas)
 
 

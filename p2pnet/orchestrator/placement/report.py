@@ -56,7 +56,7 @@ from p2pnet.orchestrator.placement.replicas import (
     predict_with_replicas,
     vnodes_per_host,
 )
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 
 REJECTED_MAX = 1_000
 SLOWS_FACTOR = 1.25  # warn about a peer that makes a step this much longer
@@ -92,7 +92,7 @@ def plan_json(
     hosts: Sequence[HostView] | None = None,
     base: CompiledGraph | None = None,
     samples: Samples = USUAL_SAMPLES,
-    policy: Policy = OPEN_SWARM,
+    policy: Policy = SWARM_POLICY,
     job_samples: int = 0,
 ) -> dict[str, Any]:
     """The plan as `p2pnet plan --json` prints it; `--help` lists its keys.

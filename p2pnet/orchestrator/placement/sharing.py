@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import lendable_bytes, sharing_key
+from p2pnet.graph.memory import shareable_bytes, sharing_key
 from p2pnet.hops.peers import Peers
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.v1 import pnode_pb2
@@ -51,7 +51,7 @@ async def with_shared_weights(
         if question is not None:
             request.MergeFrom(question)
         if placed and not graph.trainable:
-            request.lendable_bytes = lendable_bytes(graph, placed.get(host.peer_id, ()))
+            request.shareable_bytes = shareable_bytes(graph, placed.get(host.peer_id, ()))
         try:
             reply = await swarm.call(host.peer_id, request, timeout_s=SHARING_TIMEOUT_S)
         except P2PNetError:

@@ -88,15 +88,15 @@ class Commits:
         self,
         result: Decide,
         states: States,
-        units: Mapping[int, Sequence[common_pb2.Signed]],
+        reports: Mapping[int, Sequence[common_pb2.Signed]],
         contributions: Sequence[log_pb2.Credit] = (),
         untrained: Sequence[range] = (),
         unverified: Sequence[str] = (),
     ) -> None:
-        """Commits states that peers already store: the result of rounds with these `units`."""
+        """Commits states that peers already store: the result of rounds with these `reports`."""
         network = self._network
         self.journal.forget_rounds()
-        for step, signed in units.items():
+        for step, signed in reports.items():
             self.journal.round_finished(step, signed)
         self._snapshots.stored = StoredSnapshot(
             network.term,
@@ -132,7 +132,7 @@ class Commits:
         for host, vnodes in vnodes_of.items():
             request = vnode_pb2.SaveRequest(
                 network_id=network.network_id,
-                epoch=network.term,
+                term=network.term,
                 step=self._snapshots.step,
                 vnodes=vnodes,
                 copy_to=self._copy_to(host, vnodes),
@@ -179,7 +179,7 @@ class Commits:
         if not self._network.ready:
             return None
         try:
-            snapshot = self._snapshots.host_stored(host, request.epoch, step, event.reply.states)
+            snapshot = self._snapshots.host_stored(host, request.term, step, event.reply.states)
         except StatesDiffer as error:
             self._snapshots.forget_storing()
             if self.verifier is None:
@@ -198,7 +198,7 @@ class Commits:
 
     def _failed(self, call: m.CallHost, reason: str, code: int) -> Unsaved | None:
         network, host, step = self._network, call.host, int(call.request.step)
-        if not self._snapshots.is_for(call.request.epoch, step):
+        if not self._snapshots.is_for(call.request.term, step):
             return None
         if code == BUSY:
             self._busy_replies[host] += 1

@@ -68,7 +68,7 @@ def decided(term: int, step: Decide) -> orchestrator_pb2.TrainEvent:
     """The event that gives the feeder a decided step's result."""
     return orchestrator_pb2.TrainEvent(
         decided=orchestrator_pb2.StepDecided(
-            epoch=term,
+            term=term,
             step=step.step,
             loss=step.loss,
             correct=step.correct,

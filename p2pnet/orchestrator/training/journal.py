@@ -46,7 +46,7 @@ def open_statement(
         raise ForgedError("a host's statement is signed by another peer")
     problem = "a host's statement cannot be read"
     body = parse_message(orchestrator_pb2.StepStatement, signed.payload, problem)
-    if (body.network_id, body.epoch, body.step) != (network_id, term, step):
+    if (body.network_id, body.term, body.step) != (network_id, term, step):
         raise ForgedError("a host's statement is about another step")
     for name in (*body.got, *body.made):
         parse_name(name)
@@ -62,9 +62,9 @@ class Journal:
         self._statement_bytes = 0
         self._updates: dict[int, Sequence[common_pb2.Signed]] = {}
 
-    def round_finished(self, step: int, units: Sequence[common_pb2.Signed]) -> None:
+    def round_finished(self, step: int, reports: Sequence[common_pb2.Signed]) -> None:
         """Records the signed pseudo-gradients of the DiLoCo round that ends at `step`."""
-        self._updates[step] = units
+        self._updates[step] = reports
 
     def forget_rounds(self) -> None:
         """Drops the rounds of a commit that was never appended."""
@@ -100,7 +100,9 @@ class Journal:
     def statements(self, step: int) -> bytes:
         """Encodes the journal up to a step; beyond `JOURNAL_BYTES_MAX`, later steps are omitted."""
         rounds = self._updates.values() if step in self._updates else ()
-        journal = orchestrator_pb2.StepJournal(units=[unit for each in rounds for unit in each])
+        journal = orchestrator_pb2.StepJournal(
+            reports=[report for each in rounds for report in each]
+        )
         size_bytes = 0
         for at in sorted(at for at in self._statements if at <= step):
             in_step = [self._statements[at][place] for place in sorted(self._statements[at])]

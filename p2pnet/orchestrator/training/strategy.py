@@ -293,12 +293,12 @@ class TrainingStrategy(ABC):
         network, host, report = self._network, event.caller, event.report
         self.step_bytes += event.size_bytes
         vnodes = tuple(report.vnodes) or (report.vnode,)
-        if report.id.epoch == network.term and network.ready and network.computes(host, vnodes):
+        if report.id.term == network.term and network.ready and network.computes(host, vnodes):
             self._reported(host, vnodes, report)
 
     def _reported(self, host: str, vnodes: tuple[str, ...], report: ReportRequest) -> None:
         """Handles a current host's report. This class only handles reports of failures."""
-        network, trouble = self._network, report.trouble
+        network, trouble = self._network, report.failure
         reason = trouble.reason[:REASON_CHARS_MAX]
         if report.HasField("held"):
             return
@@ -329,7 +329,7 @@ class TrainingStrategy(ABC):
         if report.vnode not in network.placement:
             return ""
         step, needed_bytes = network.committed_step, vnode_bytes(network.graph, report.vnode)
-        self._failures.failed(host, step, report.trouble.reason[:REASON_CHARS_MAX])
+        self._failures.failed(host, step, report.failure.reason[:REASON_CHARS_MAX])
         untried = [
             peer
             for peer, member in hosts.members.items()
@@ -370,7 +370,7 @@ class TrainingStrategy(ABC):
             self._feeder.last_step = command.end.last_step
             if network.ready and not self._feeder.waits:
                 self._data_ends(command.end.last_step)
-        elif command.HasField("failed") and failed.epoch == network.term:
+        elif command.HasField("failed") and failed.term == network.term:
             if failed.host in network.required_hosts:
                 network.hosts.blame(failed.host, "", network.now)
             network.recover(failed.reason, failed.host)
@@ -385,7 +385,7 @@ class TrainingStrategy(ABC):
             feeder.held_after = network.committed_step
         self._reset()
         ready = orchestrator_pb2.TrainReady(
-            epoch=network.term,
+            term=network.term,
             step=network.committed_step,
             locations=locations(network.term, network.assignment.replicas),
             graph=network.graph.to_json(),

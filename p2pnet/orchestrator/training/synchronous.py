@@ -187,7 +187,7 @@ class SynchronousTraining(TrainingStrategy):
         verifier = self._verifier
         reporters = (host,) if self._network.assignment.copied else vnodes
         if not report.HasField("held"):
-            if not (report.trouble.bad_input and verifier and verifier.doubts(host, report)):
+            if not (report.failure.bad_input and verifier and verifier.doubts(host, report)):
                 super()._reported(host, vnodes, report)
         elif verifier is None:
             self._held(host, reporters, report)
@@ -208,14 +208,14 @@ class SynchronousTraining(TrainingStrategy):
                 held.correct,
                 held.samples,
                 tuple(held.squares),
-                tuple((row.lane, row.loss, row.correct, row.samples) for row in held.lanes),
+                tuple((row.shard, row.loss, row.correct, row.samples) for row in held.shards),
                 report.id.attempt,
             )
         )
 
     def _feeder_command(self, command: orchestrator_pb2.TrainCommand) -> None:
         network, failed = self._network, command.failed
-        if command.HasField("failed") and failed.epoch == network.term and not failed.host:
+        if command.HasField("failed") and failed.term == network.term and not failed.host:
             for host, at in self._worked_at.items():  # the step is overdue, but they claim to work
                 if network.now < at + WORKING_EVERY_S:
                     network.hosts.blame(host, "", network.now)

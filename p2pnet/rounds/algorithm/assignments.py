@@ -139,8 +139,8 @@ class Assignment:
         return 1 + number * (self.span or self.steps) // self.steps
 
 
-def assignment_in(message: pnode_pb2.RoundRequest | pnode_pb2.Unit) -> Assignment | None:
-    """The inner loop that a request asks for, or that a unit states. Raises MalformedError."""
+def assignment_in(message: pnode_pb2.RoundRequest | pnode_pb2.UpdateReport) -> Assignment | None:
+    """The inner loop that a request asks for, or that a report states. Raises MalformedError."""
     if message.HasField("assignment"):
         return Assignment.from_proto(message.assignment)
     return Assignment(message.steps, message.samples) if message.samples else None
@@ -153,14 +153,14 @@ def next_assignment_in(request: pnode_pb2.RoundRequest) -> Assignment | None:
     return Assignment(request.steps, request.next_samples) if request.next_samples else None
 
 
-def assignment_of(unit: pnode_pb2.Unit) -> Assignment:
-    """The inner loop that a unit states. Raises MalformedError."""
-    found = assignment_in(unit)
-    if found is None or not 0 < unit.steps <= found.steps or found.samples != unit.samples:
+def assignment_of(report: pnode_pb2.UpdateReport) -> Assignment:
+    """The inner loop that a report states. Raises MalformedError."""
+    found = assignment_in(report)
+    if found is None or not 0 < report.steps <= found.steps or found.samples != report.samples:
         raise MalformedError("a peer has trained no steps, or too many")
     return found
 
 
-def samples_of(unit: pnode_pb2.Unit) -> int:
-    """The number of samples that a valid unit has trained."""
-    return assignment_of(unit).samples_in(unit.steps)
+def samples_of(report: pnode_pb2.UpdateReport) -> int:
+    """The number of samples that a valid report has trained."""
+    return assignment_of(report).samples_in(report.steps)

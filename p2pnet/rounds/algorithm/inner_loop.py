@@ -38,6 +38,7 @@ from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.state import encode_state, view_state, without_optimizer
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
@@ -167,7 +168,7 @@ class InnerLoop:
         data: Data,
         assignment: Assignment,
         progress: Progress | None = None,
-    ) -> tuple[bytes, pnode_pb2.Unit]:
+    ) -> tuple[bytes, pnode_pb2.UpdateReport]:
         """Runs a peer's inner loop. Returns its pseudo-gradient, and its `Unit` without `update`.
 
         Args:
@@ -222,7 +223,7 @@ class InnerLoop:
             progress.steps, progress.seconds = len(done), loop_time() - began
             progress.step_share = 0.0
         progress.fixed_s = self._step_times.fixed_s()
-        unit = pnode_pb2.Unit(
+        report = pnode_pb2.UpdateReport(
             steps=len(done),
             samples=len(batches[0]),
             loss=math.fsum(each.loss for each in done) / len(done),
@@ -233,9 +234,11 @@ class InnerLoop:
             rollouts=rollouts if rollouts.groups else None,
         )
         if mode_of(graph).counts_tokens:  # its steps have different numbers of targets
-            unit.loss = math.fsum(each.loss * each.samples for each in done) / max(1, unit.answers)
+            report.loss = math.fsum(each.loss * each.samples for each in done) / max(
+                1, report.answers
+            )
         if assignment.is_gradient:  # of the summed loss, so that the peers' gradients add up
-            gradients = await run_for(self, trainer.gradients, targets_of(unit))
+            gradients = await run_for(self, trainer.gradients, targets_of(report))
             encode = partial(outer_step.encode_gradient, graph, start.states, gradients)
         else:
             after = await run_for(self, trainer.states, outer_step.trained(graph))
@@ -248,7 +251,7 @@ class InnerLoop:
         except UsageError:
             why = "the weights are not finite any more: a lower learning rate may help"
             raise RefusedError(why, code=BAD_REQUEST) from None
-        return update, unit
+        return update, report
 
     async def _trainer(
         self,
@@ -258,8 +261,6 @@ class InnerLoop:
         idle: LocalTrainer | None,
     ) -> LocalTrainer:
         """Building one takes about as long as a short step, so an `idle` one is used again."""
-        from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
-
         if idle is not None and idle.runner.graph.optimizer == graph.optimizer:
             await self._compute.run(idle.runner.do_load_weights, states, step)
             return idle
@@ -373,8 +374,6 @@ def _stopping(trainer: LocalTrainer) -> Iterator[None]:
 
 def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
     """Measures how long one inner step takes on this machine, in seconds."""
-    from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
-
     size = max(1, batch_size // graph.micro_batches)
     tensors = {**graph.inputs, TARGET: graph.target}
     micro_batch = {

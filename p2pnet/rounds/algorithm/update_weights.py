@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Mapping
 
 from p2pnet.rounds.algorithm.assignments import samples_of
-from p2pnet.v1.pnode_pb2 import Unit
+from p2pnet.v1.pnode_pb2 import UpdateReport
 
 NORM_MAX = 2.0  # a pseudo-gradient's norm is clipped to this multiple of the others' median
 GRADIENT_NORM_MAX = 4.0  # honest gradients vary far more, so this is a multiple of the largest
@@ -20,14 +20,14 @@ Sizes = Mapping[str, int]  # by peer
 Norms = Mapping[str, float]
 
 
-def size_of(unit: Unit) -> int:
-    """What a valid unit's update counts for: its samples, or the `targets_of` a gradient."""
-    return targets_of(unit) if unit.assignment.is_gradient else samples_of(unit)
+def size_of(report: UpdateReport) -> int:
+    """What a valid report's update counts for: its samples, or the `targets_of` a gradient."""
+    return targets_of(report) if report.assignment.is_gradient else samples_of(report)
 
 
-def targets_of(unit: Unit) -> int:
+def targets_of(report: UpdateReport) -> int:
     """What its loss is a mean over: target tokens, DPO's pairs, or the tokens of GRPO's replies."""
-    return unit.rollouts.reply_tokens or unit.answers
+    return report.rollouts.reply_tokens or report.answers
 
 
 def gradient_weights(targets: Sizes, norms: Norms, clip_norm: float) -> dict[str, float]:

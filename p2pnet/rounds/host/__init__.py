@@ -1,1 +1,1 @@
-"""What the hosts of communities and of open swarms have in common."""
+"""What the hosts of communities and of swarms have in common."""

@@ -77,7 +77,7 @@ class ShardSamples(RoundSamples):
         return _joined(x), _joined(y)
 
     async def _shard_of(self, peer: str, fetch: Fetch) -> Data:
-        dataset, in_part = self._dataset, int(self._dataset.about.part_samples)
+        dataset, in_part = self._dataset, int(self._dataset.about.shard_samples)
         is_own = parts_of(dataset, peer) == parts_of(dataset, self._me)
         if is_own and self._own is not None:
             return self._own
@@ -131,7 +131,7 @@ class AssignedSamples(RoundSamples):
         if (samples := samples_of(*data)) is not None:
             chosen = token_shards.select_shard(samples, len(self._sizes), part)
             return chosen.x, chosen.y
-        in_part = int(self._dataset.about.part_samples)
+        in_part = int(self._dataset.about.shard_samples)
         x, y = (array[part * in_part : (part + 1) * in_part] for array in data)
         return x, y
 
@@ -142,21 +142,21 @@ def round_samples(graph: CompiledGraph, dataset: OpenDataset, me: str = "") -> R
 
 def parts_of(dataset: OpenDataset, peer: str) -> Sequence[int]:
     """Returns the stored parts that a peer trains on: all, or a subset chosen by its id."""
-    parts, size_bytes = range(len(dataset.about.parts)), int(dataset.about.size_bytes)
+    parts, size_bytes = range(len(dataset.about.shards)), int(dataset.about.size_bytes)
     count = max(1, SUBSET_BYTES_MAX * len(parts) // max(1, size_bytes))
     if count >= len(parts):
         return parts
     return sorted(
-        parts, key=lambda part: hashlib.sha256(dataset.about.parts[part] + peer.encode()).digest()
+        parts, key=lambda part: hashlib.sha256(dataset.about.shards[part] + peer.encode()).digest()
     )[:count]
 
 
 def part_sizes(dataset: OpenDataset) -> list[int]:
     """Returns the number of samples in each stored part of a packed network's dataset."""
-    total, parts = int(dataset.about.samples), len(dataset.about.parts)
+    total, parts = int(dataset.about.samples), len(dataset.about.shards)
     if token_shards.holds_tokens(dataset.about):
         return [token_shards.shard_size(total, parts, part) for part in range(parts)]
-    in_part = int(dataset.about.part_samples)
+    in_part = int(dataset.about.shard_samples)
     return [min(in_part, total - part * in_part) for part in range(parts)]
 
 
@@ -194,9 +194,9 @@ def _gathered(parts: Sequence[tuple[Data, Array]]) -> Data:
 def _row_ranges(graph: CompiledGraph, dataset: OpenDataset, peer: str) -> list[range]:
     """Returns the stored rows of a peer's shard. A text's sequences never span parts."""
     parts, total = parts_of(dataset, peer), int(dataset.about.samples)
-    if len(parts) == len(dataset.about.parts):
+    if len(parts) == len(dataset.about.shards):
         return [range(total)]
-    size, in_part = _rows_per_sample(graph, dataset), int(dataset.about.part_samples)
+    size, in_part = _rows_per_sample(graph, dataset), int(dataset.about.shard_samples)
     bounds = ((part * in_part, min((part + 1) * in_part, total)) for part in parts)
     aligned = (range(start + -start % size, stop - stop % size) for start, stop in bounds)
     return [rows for rows in aligned if rows] or [range(min(size, total))]

@@ -153,7 +153,7 @@ class RoundTrainer:
         await self._load_frozen(net, commit.states)
         objective = await self._objective_of(net, history.job)
         start = RoundStart(net.graph, int(commit.step), {}, history.terms, objective)
-        statements, digest = rounds.job_statements(history), rounds.base_in(history, commit)
+        statements, digest = rounds.job_statements(history), rounds.start_digest_in(history, commit)
         return StartingPoint(net, start, job, dict(commit.states), statements, digest)
 
     async def _reserve(self, net: HostedNetwork, wanted: _Reserved) -> None:
@@ -232,9 +232,13 @@ class RoundTrainer:
             self._objective = job.signed.payload, loaded
         return self._objective[1]
 
-    async def with_states(self, base: StartingPoint) -> StartingPoint:
+    async def with_states(self, point: StartingPoint) -> StartingPoint:
         """Adds the trained states to a starting point, from this disk or from their holders."""
-        return base.at(base.start.step, base.digest, await self._fetch_trained(base.net, base.refs))
+        return point.at(
+            point.start.step,
+            point.digest,
+            await self._fetch_trained(point.net, point.refs),
+        )
 
     async def _fetch_trained(
         self, net: HostedNetwork, refs: Mapping[str, common_pb2.BlobRef]
@@ -252,64 +256,70 @@ class RoundTrainer:
         return {vnode: states[refs[vnode].digest] for vnode in wanted}
 
     async def train(
-        self, base: StartingPoint, peer: str, assignment: Assignment, progress: Progress
-    ) -> tuple[bytes, pnode_pb2.Unit]:
-        """Runs a peer's inner loop. Returns its update, and its unit without that."""
-        data = await self._data.load(base.net.graph, base.job, peer, assignment)
+        self, point: StartingPoint, peer: str, assignment: Assignment, progress: Progress
+    ) -> tuple[bytes, pnode_pb2.UpdateReport]:
+        """Runs a peer's inner loop. Returns its update, and its report without that."""
+        data = await self._data.load(point.net.graph, point.job, peer, assignment)
         async with self._lock:
             reserved = self._reserved
             assert reserved is not None  # `load` has made the starting point
-            tokens = job_pack_tokens(base.net.graph, base.job, reserved.longest, assignment.samples)
+            tokens = job_pack_tokens(
+                point.net.graph, point.job, reserved.longest, assignment.samples
+            )
             if tokens > reserved.tokens:
-                await self._reserve(base.net, replace(reserved, tokens=tokens))
-            await self._load_frozen(base.net, base.refs)
-            run = partial(self._inner_loop.train, base.start, peer, data, assignment, progress)
-            update, unit = await self._with_repairs(base, progress, run)
-        unit.network_id, unit.base = base.net.network_id, base.digest
-        unit.software = self.software
-        return update, unit
+                await self._reserve(point.net, replace(reserved, tokens=tokens))
+            await self._load_frozen(point.net, point.refs)
+            run = partial(self._inner_loop.train, point.start, peer, data, assignment, progress)
+            update, report = await self._with_repairs(point, progress, run)
+        report.network_id, report.start_digest = point.net.network_id, point.digest
+        report.software = self.software
+        return update, report
 
     async def _with_repairs(
         self,
-        base: StartingPoint,
+        point: StartingPoint,
         progress: Progress,
-        run: Callable[[], Awaitable[tuple[bytes, pnode_pb2.Unit]]],
-    ) -> tuple[bytes, pnode_pb2.Unit]:
+        run: Callable[[], Awaitable[tuple[bytes, pnode_pb2.UpdateReport]]],
+    ) -> tuple[bytes, pnode_pb2.UpdateReport]:
         """Runs an inner loop, and starts over after fetching damaged weights again."""
-        net = base.net
+        net = point.net
         for _ in range(REPAIRS_MAX):
             try:
                 return await run()
             except DamagedStateError as error:
                 logger.warning("%s, so it is fetched again", error)
             progress.steps, progress.step_share = 0, 0.0
-            for vnode in filter(base.refs.__contains__, streamed_vnodes(net.graph)):
-                await self._blobs.hold(base.refs[vnode], net.network_id, net.guard)  # verifies it
+            for vnode in filter(point.refs.__contains__, streamed_vnodes(net.graph)):
+                await self._blobs.hold(point.refs[vnode], net.network_id, net.guard)  # verifies it
         return await run()
 
-    async def sample_lengths(self, base: StartingPoint, positions: Sequence[int]) -> list[int]:
+    async def sample_lengths(self, point: StartingPoint, positions: Sequence[int]) -> list[int]:
         """The tokens of the job's samples at these positions, with what its objective adds."""
         if not positions:
             return []
-        lengths = await self._data.lengths(base.net.graph, base.job, ranges_of(positions))
-        if (objective := base.start.objective) is None:
+        lengths = await self._data.lengths(point.net.graph, point.job, ranges_of(positions))
+        if (objective := point.start.objective) is None:
             return lengths
         added = await asyncio.to_thread(list, map(objective.added_tokens, positions))
         return [own + more for own, more in zip(lengths, added, strict=True)]
 
     async def publish(
-        self, base: StartingPoint, unit: pnode_pb2.Unit, update: bytes, stored: list[bytes]
+        self,
+        point: StartingPoint,
+        report: pnode_pb2.UpdateReport,
+        update: bytes,
+        stored: list[bytes],
     ) -> common_pb2.Signed:
-        """Stores a unit's update, adds its digest to `stored`, and signs the unit."""
-        ref = await self._blobs.store(update, base.net.network_id, (), "", base.net.guard)
+        """Stores a report's update, adds its digest to `stored`, and signs the report."""
+        ref = await self._blobs.store(update, point.net.network_id, (), "", point.net.guard)
         stored.append(ref.digest)
-        unit.update.CopyFrom(ref)
-        return self.sign(unit)
+        report.update.CopyFrom(ref)
+        return self.sign(report)
 
-    def sign(self, unit: pnode_pb2.Unit) -> common_pb2.Signed:
+    def sign(self, report: pnode_pb2.UpdateReport) -> common_pb2.Signed:
         """Signs the result of an inner loop."""
         return self._swarm.keypair.sign(
-            keys.ROUND_UPDATE, unit.SerializeToString(deterministic=True)
+            keys.ROUND_UPDATE, report.SerializeToString(deterministic=True)
         )
 
     def reply(self, progress: Progress) -> pnode_pb2.RoundReply:

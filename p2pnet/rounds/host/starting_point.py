@@ -15,7 +15,7 @@ from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 
 @dataclass(frozen=True, slots=True)
 class StartingPoint:
-    """The starting point of a round. For `refs`, `statements` and `digest`, see `rounds.base_of`.
+    """A round's starting point. `rounds.start_digest_of` explains `refs`, `statements`, `digest`.
 
     Attributes:
         refs: the states of all VNodes. If only the weights are known, those of an earlier commit.
@@ -28,7 +28,7 @@ class StartingPoint:
     statements: tuple[common_pb2.Signed, ...]
     digest: bytes
 
-    def next_base(self, step: int, states: Mapping[str, bytes]) -> StartingPoint:
+    def next_point(self, step: int, states: Mapping[str, bytes]) -> StartingPoint:
         """Predicts the next round's starting point, if the terms stay. Hashes all states."""
         made = {
             vnode: common_pb2.BlobRef(digest=keys.sha256(data)) for vnode, data in states.items()
@@ -39,7 +39,7 @@ class StartingPoint:
     def with_refs(self, step: int, made: Mapping[str, common_pb2.BlobRef]) -> StartingPoint:
         """Like `next_base`, for states that are stored instead of in memory."""
         refs = {**self.refs, **made}
-        digest = rounds.base_of(step, refs, self.statements)
+        digest = rounds.start_digest_of(step, refs, self.statements)
         return replace(self.at(step, digest, {}), refs=refs)
 
     def outer_optimizer(self, step: int, *, is_gradient: bool) -> OuterOptimizer:

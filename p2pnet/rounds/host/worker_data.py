@@ -86,7 +86,7 @@ class WorkerData:
         dataset = await self._open(dataset_id)
         if dataset.about.size_bytes > bytes_max:
             raise ForgedError(f"the dataset {dataset_id} is too large")
-        parts, fetch = range(len(dataset.about.parts)), partial(self._fetch, dataset)
+        parts, fetch = range(len(dataset.about.shards)), partial(self._fetch, dataset)
         return await assemble(dataset.about, parts, fetch)
 
     def _samples_in(self, graph: CompiledGraph, dataset: OpenDataset) -> RoundSamples:
@@ -120,8 +120,8 @@ class WorkerData:
     async def _fetch_from_holders(self, dataset: OpenDataset, part: int) -> bytes:
         at = part % len(self._holders)
         holders = [*self._holders[at:], *self._holders[:at]]
-        ref = common_pb2.BlobRef(digest=dataset.about.parts[part], holders=holders)
-        ref.size_bytes = dataset.about.size_bytes // len(dataset.about.parts)  # an estimate
+        ref = common_pb2.BlobRef(digest=dataset.about.shards[part], holders=holders)
+        ref.size_bytes = dataset.about.size_bytes // len(dataset.about.shards)  # an estimate
         try:
             return await self._blobs.shards.fetch(ref, dataset.dataset_id, self._network_id)
         except RefusedError as error:

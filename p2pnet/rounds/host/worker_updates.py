@@ -29,12 +29,12 @@ class HeldUpdates:
     """What this host has fetched and stored for one round.
 
     Attributes:
-        updates: the units whose pseudo-gradients are stored here, by peer.
+        updates: the reports whose pseudo-gradients are stored here, by peer.
         fetches: the tasks that fetch the others, limited by `fetch_slots`.
         stored: digests of the blobs stored for this round.
     """
 
-    updates: dict[str, pnode_pb2.Unit] = field(default_factory=dict)
+    updates: dict[str, pnode_pb2.UpdateReport] = field(default_factory=dict)
     fetches: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     fetch_slots: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(FETCHED_AT_ONCE)
@@ -58,67 +58,75 @@ class WorkerUpdates:
         self._blobs, self._tasks, self._is_verified = blobs, tasks, is_verified
 
     async def fetch(
-        self, held: HeldUpdates, base: StartingPoint, units: Sequence[common_pb2.Signed]
+        self, held: HeldUpdates, point: StartingPoint, reports: Sequence[common_pb2.Signed]
     ) -> list[str]:
         """Fetches the missing pseudo-gradients. Returns the peers whose fetch failed."""
         wanted: dict[str, asyncio.Task[None]] = {}
-        for signed in units[: assignments.TRAINERS_MAX]:
-            peer, unit = rounds.open_update(signed, base.net.network_id, (base.digest,))
+        for signed in reports[: assignments.TRAINERS_MAX]:
+            peer, report = rounds.open_update(signed, point.net.network_id, (point.digest,))
             if peer in held.updates:
                 continue
             if peer not in held.fetches or held.fetches[peer].done():
-                held.fetches[peer] = self._tasks.spawn(self._fetch_one(held, base, peer, unit))
+                held.fetches[peer] = self._tasks.spawn(self._fetch_one(held, point, peer, report))
             wanted[peer] = held.fetches[peer]
         if wanted:
             await asyncio.wait(wanted.values())
         return [peer for peer in wanted if peer not in held.updates]
 
     async def _fetch_one(
-        self, held: HeldUpdates, base: StartingPoint, peer: str, unit: pnode_pb2.Unit
+        self,
+        held: HeldUpdates,
+        point: StartingPoint,
+        peer: str,
+        report: pnode_pb2.UpdateReport,
     ) -> None:
         async with held.fetch_slots:
             try:
-                await self.read(held, base, peer, unit)
+                await self.read(held, point, peer, report)
             except P2PNetError as error:
                 logger.info("peer %s does not send its update: %s", short(peer), error)
             else:
-                held.updates[peer] = unit
+                held.updates[peer] = report
 
     async def read(
-        self, held: HeldUpdates, base: StartingPoint, peer: str, unit: pnode_pb2.Unit
+        self,
+        held: HeldUpdates,
+        point: StartingPoint,
+        peer: str,
+        report: pnode_pb2.UpdateReport,
     ) -> bytes:
         """Fetches a peer's pseudo-gradient from that peer, unless it is stored here."""
-        ref = common_pb2.BlobRef(digest=unit.update.digest, holders=[peer])
-        data = await self._blobs.fetch(ref, base.net.network_id, "", base.net.guard)
-        if unit.update.digest not in held.stored:
-            held.stored.append(unit.update.digest)
+        ref = common_pb2.BlobRef(digest=report.update.digest, holders=[peer])
+        data = await self._blobs.fetch(ref, point.net.network_id, "", point.net.guard)
+        if report.update.digest not in held.stored:
+            held.stored.append(report.update.digest)
         return data
 
     @asynccontextmanager
     async def outer_step(
-        self, held: HeldUpdates, base: StartingPoint, peers: Sequence[str], step: int
+        self, held: HeldUpdates, point: StartingPoint, peers: Sequence[str], step: int
     ) -> AsyncIterator[OuterStep]:
         """Opens and inspects these peers' pseudo-gradients, which have been fetched."""
         is_gradient = any(held.updates[peer].assignment.is_gradient for peer in peers)
-        optimizer = base.outer_optimizer(step, is_gradient=is_gradient)
+        optimizer = point.outer_optimizer(step, is_gradient=is_gradient)
         outer = await asyncio.to_thread(
-            OuterStep, optimizer, base.start.states, is_verified=self._is_verified
+            OuterStep, optimizer, point.start.states, is_verified=self._is_verified
         )
         with ExitStack() as files:
             for peer in sorted(peers):
-                unit = held.updates[peer]
-                ref = common_pb2.BlobRef(digest=unit.update.digest, holders=[peer])
-                file = await self._blobs.open(ref, base.net.network_id, base.net.guard)
+                report = held.updates[peer]
+                ref = common_pb2.BlobRef(digest=report.update.digest, holders=[peer])
+                file = await self._blobs.open(ref, point.net.network_id, point.net.guard)
                 files.enter_context(file)
-                await asyncio.to_thread(outer.inspect, peer, size_of(unit), file)
+                await asyncio.to_thread(outer.inspect, peer, size_of(report), file)
             yield outer
 
     async def combine(
-        self, held: HeldUpdates, base: StartingPoint, peers: Sequence[str], step: int
+        self, held: HeldUpdates, point: StartingPoint, peers: Sequence[str], step: int
     ) -> tuple[dict[str, bytes], OuterStep]:
         """Applies the outer step to states that are in memory."""
-        old, vnodes = base.start.states, trained(base.start.graph)
-        async with self.outer_step(held, base, peers, step) as outer:
+        old, vnodes = point.start.states, trained(point.start.graph)
+        async with self.outer_step(held, point, peers, step) as outer:
             new = await asyncio.to_thread(lambda: {v: outer.apply(v, old[v]) for v in vnodes})
         return new, outer
 

@@ -1,1 +1,1 @@
-"""What the orchestrators of communities and of open swarms have in common."""
+"""What the orchestrators of communities and of swarms have in common."""

@@ -81,7 +81,7 @@ class Participants:
         worker, network = self.by_peer[peer], self._network
         worker.is_polled, worker.invited = True, not worker.why
         worker.at = network.now + BUSY_POLL_S
-        request.keepers.extend(network.history.log_replicas)
+        request.log_replicas.extend(network.history.log_replicas)
         self.tell(peer, request)
 
     def tell(self, peer: str, request: RoundRequest) -> None:

@@ -34,7 +34,7 @@ def serve_commit(network: ControllerState) -> None:
     for host, vnodes in by_host(first).items():
         request = vnode_pb2.LoadRequest(
             network_id=network.network_id,
-            epoch=network.term,
+            term=network.term,
             step=network.committed_step,
             states={vnode: network.states[vnode] for vnode in vnodes},
         )

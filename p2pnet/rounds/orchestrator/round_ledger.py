@@ -111,17 +111,17 @@ class RoundLedger(ABC):
             self._work = Workload.of(self._graph, self._batch_size, self._work.samples, kind)
         self._lengths = {at: max(1, each) / self._mean_tokens for at, each in tokens.items()}
 
-    def loses_samples(self, units: Sequence[pnode_pb2.Unit]) -> bool:
-        """Whether these units lack samples of the round, and no later step could train those."""
+    def loses_samples(self, reports: Sequence[pnode_pb2.UpdateReport]) -> bool:
+        """Whether these reports lack samples of the round, and no later step could train those."""
         return False
 
     @abstractmethod
-    def accepts(self, assigned: Assignment, unit: pnode_pb2.Unit) -> bool:
-        """Whether a valid unit counts as the result of an assignment."""
+    def accepts(self, assigned: Assignment, report: pnode_pb2.UpdateReport) -> bool:
+        """Whether a valid report counts as the result of an assignment."""
 
     @abstractmethod
-    def conclude(self, units: Sequence[pnode_pb2.Unit], speeds: Speeds) -> int:
-        """Returns the step that the round reaches with these units. It may be called again."""
+    def conclude(self, reports: Sequence[pnode_pb2.UpdateReport], speeds: Speeds) -> int:
+        """Returns the step that the round reaches with these reports. It may be called again."""
 
     @abstractmethod
     def ahead(self, speeds: Speeds) -> Assignments:
@@ -148,14 +148,14 @@ class RoundLedger(ABC):
 class DividedBatches(RoundLedger):
     """Each inner step is a step of the job, so only steps are counted."""
 
-    def accepts(self, assigned: Assignment, unit: pnode_pb2.Unit) -> bool:
+    def accepts(self, assigned: Assignment, report: pnode_pb2.UpdateReport) -> bool:
         """See `RoundLedger`. An earlier orchestrator may have assigned fewer samples."""
-        is_whole = unit.steps == assigned.steps and not unit.HasField("assignment")
-        is_smaller = self._keeps_work and unit.samples < assigned.samples
-        return is_whole and (unit.samples == assigned.samples or is_smaller)
+        is_whole = report.steps == assigned.steps and not report.HasField("assignment")
+        is_smaller = self._keeps_work and report.samples < assigned.samples
+        return is_whole and (report.samples == assigned.samples or is_smaller)
 
-    def conclude(self, units: Sequence[pnode_pb2.Unit], speeds: Speeds) -> int:
-        self._measured_batch = _median_batch(units)
+    def conclude(self, reports: Sequence[pnode_pb2.UpdateReport], speeds: Speeds) -> int:
+        self._measured_batch = _median_batch(reports)
         return self.plan.job.after + self.plan.steps
 
     def ahead(self, speeds: Speeds) -> Assignments:
@@ -259,15 +259,15 @@ class WholeBatches(RoundLedger):
             return list(chain.from_iterable(first(self._next.untrained, most)))
         return []
 
-    def loses_samples(self, units: Sequence[pnode_pb2.Unit]) -> bool:
-        return self.plan.job.steps_left <= 1 and sum(map(samples_of, units)) < self.plan.samples
+    def loses_samples(self, reports: Sequence[pnode_pb2.UpdateReport]) -> bool:
+        return self.plan.job.steps_left <= 1 and sum(map(samples_of, reports)) < self.plan.samples
 
-    def accepts(self, assigned: Assignment, unit: pnode_pb2.Unit) -> bool:
+    def accepts(self, assigned: Assignment, report: pnode_pb2.UpdateReport) -> bool:
         """See `RoundLedger`. Of two orchestrators' inner loops that overlap, the first counts."""
-        sequences = samples_of(unit) * max(1, self._job.begin.objective.group_size)
-        if assigned.is_gradient and targets_of(unit) > sequences * self._graph.max_length:
+        sequences = samples_of(report) * max(1, self._job.begin.objective.group_size)
+        if assigned.is_gradient and targets_of(report) > sequences * self._graph.max_length:
             return False  # it would dilute the others' gradients
-        stated = assignment_of(unit)
+        stated = assignment_of(report)
         is_possible = (
             0 < max((each.stop for each in stated.positions), default=0) <= self._end
             and stated.is_gradient == assigned.is_gradient
@@ -277,21 +277,21 @@ class WholeBatches(RoundLedger):
         is_valid = stated == assigned or (self._adopts and is_possible)
         if not (is_valid and self._adopts):
             return is_valid
-        trained = first(stated.positions, samples_of(unit))
+        trained = first(stated.positions, samples_of(report))
         others = (positions for each, positions in self._adopted.items() if each != assigned)
         if without(trained, without(self.plan.job.untrained, chain.from_iterable(others))):
             return False
         self._adopted = {**self._adopted, assigned: trained}
         return True
 
-    def conclude(self, units: Sequence[pnode_pb2.Unit], speeds: Speeds) -> int:
+    def conclude(self, reports: Sequence[pnode_pb2.UpdateReport], speeds: Speeds) -> int:
         job = self.plan.job
-        trained = (first(assignment_of(unit).positions, samples_of(unit)) for unit in units)
+        trained = (first(assignment_of(report).positions, samples_of(report)) for report in reports)
         left = without(job.untrained, chain.from_iterable(trained))
         step = max(job.after + 1, job.last_step - math.ceil(count(left) / self._batch_size))
-        self._measured_batch = _median_batch(units)
+        self._measured_batch = _median_batch(reports)
         if not job.times_machines:  # which leaves the planner free to choose either kind
-            self._was_gradient = any(unit.assignment.is_gradient for unit in units)
+            self._was_gradient = any(report.assignment.is_gradient for report in reports)
         self._next = _NextRound(step, left)
         if step < job.last_step and speeds:
             following = replace(self.view(step, job.conditions), previous=self.plan.assignments)
@@ -314,8 +314,8 @@ class WholeBatches(RoundLedger):
         return Assignment.of((own,), len(own), span=1)
 
 
-def _median_batch(units: Sequence[pnode_pb2.Unit]) -> float:
-    return statistics.median([samples_of(unit) / unit.steps for unit in units] or [0.0])
+def _median_batch(reports: Sequence[pnode_pb2.UpdateReport]) -> float:
+    return statistics.median([samples_of(report) / report.steps for report in reports] or [0.0])
 
 
 def ledger_for(

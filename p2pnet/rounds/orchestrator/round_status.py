@@ -58,14 +58,18 @@ def lost_work(current: Contributions) -> str:
     return ""
 
 
-def mean_steps(units: Sequence[pnode_pb2.Unit], after: int, step: int) -> list[Decide]:
+def mean_steps(reports: Sequence[pnode_pb2.UpdateReport], after: int, step: int) -> list[Decide]:
     """The results of a round's steps: its mean loss, and equal shares of its counts."""
-    # In a packed network, a unit's loss is a mean over its targets.
+    # In a packed network, a report's loss is a mean over its targets.
     weights = [
-        max(1, unit.answers) if unit.HasField("assignment") else unit.samples for unit in units
+        max(1, report.answers) if report.HasField("assignment") else report.samples
+        for report in reports
     ]
-    loss = math.fsum(unit.loss * weight for unit, weight in zip(units, weights, strict=True))
-    correct, answers = sum(unit.correct for unit in units), sum(unit.answers for unit in units)
+    loss = math.fsum(report.loss * weight for report, weight in zip(reports, weights, strict=True))
+    correct, answers = (
+        sum(report.correct for report in reports),
+        sum(report.answers for report in reports),
+    )
     count = step - after
     return [
         Decide(

@@ -1,6 +1,6 @@
 """The round engine: jobs, polls and commits, whoever is trusted. Sans-I/O.
 
-Its two coordinators differ in whose word counts. That in `open_swarm` has equal peers, and that in
+Its two coordinators differ in whose word counts. That in `swarm` has equal peers, and that in
 `community.orchestrator` has trusted nodes and volunteers.
 """
 
@@ -99,7 +99,7 @@ class RoundStrategy(TrainingStrategy):
             if isinstance(self.commits.host_replied(event), Saved):
                 self._network.flush_log()
         elif isinstance(request, vnode_pb2.LoadRequest):
-            is_now = request.epoch == self._network.term
+            is_now = request.term == self._network.term
             if isinstance(event, m.HostFailed) and is_now:  # a recovery reloads the commit
                 self._network.recover(event.reason, event.call.host)
         elif not (request.wrap_up or request.wake):
@@ -164,13 +164,13 @@ class RoundStrategy(TrainingStrategy):
             self._network.send_to_feeder(refused(BAD_REQUEST, error))
 
     def _open_update(
-        self, peer: str, signed: common_pb2.Signed, base: bytes, ledger: RoundLedger
-    ) -> pnode_pb2.Unit:
-        """A peer's unit for its assignment. Raises MalformedError, ForgedError."""
-        signer, unit = rounds.open_update(signed, self._network.network_id, (base,))
-        if signer != peer or not ledger.accepts(ledger.plan.assignments[peer], unit):
+        self, peer: str, signed: common_pb2.Signed, start_digest: bytes, ledger: RoundLedger
+    ) -> pnode_pb2.UpdateReport:
+        """A peer's report for its assignment. Raises MalformedError, ForgedError."""
+        signer, report = rounds.open_update(signed, self._network.network_id, (start_digest,))
+        if signer != peer or not ledger.accepts(ledger.plan.assignments[peer], report):
             raise MalformedError("sent an update for the wrong share")
-        return unit
+        return report
 
     # Jobs
 
@@ -229,9 +229,9 @@ class RoundStrategy(TrainingStrategy):
             self._waits_until = self._network.now + ROUND_RETRY_S
         report_end(self._network, done, after, why)
 
-    def _must_repeat(self, ledger: RoundLedger, units: Sequence[pnode_pb2.Unit]) -> bool:
-        """Whether to give up a round with only these units, since it is `INCOMPLETE`."""
-        if not ledger.loses_samples(units):
+    def _must_repeat(self, ledger: RoundLedger, reports: Sequence[pnode_pb2.UpdateReport]) -> bool:
+        """Whether to give up a round with only these reports, since it is `INCOMPLETE`."""
+        if not ledger.loses_samples(reports):
             return False
         self._last_step_retries += 1
         if has_failed := self._last_step_retries > LAST_STEP_RETRIES_MAX:
@@ -284,28 +284,28 @@ class RoundStrategy(TrainingStrategy):
     def _commit_rounds(
         self,
         ledger: RoundLedger,
-        units: Mapping[int, Sequence[common_pb2.Signed]],
+        reports: Mapping[int, Sequence[common_pb2.Signed]],
         states: States,
         contributions: Sequence[log_pb2.Credit] = (),
         unverified: Sequence[str] = (),
     ) -> None:
-        """Commits the stored states that the outer steps have made of some rounds' units.
+        """Commits the stored states that the outer steps have made of some rounds' reports.
 
         Args:
-            units: by the step that their round has reached, in order.
+            reports: by the step that their round has reached, in order.
         """
         network = self._network
         self._step = network.committed_step
-        for step, signed in units.items():
+        for step, signed in reports.items():
             *earlier, result = mean_steps(parsed := opened(signed), self._step, step)
             for each in earlier:
                 self._record(each)
             self._step = step
             self._decided(result)
-            self._metrics.sampled(step, [unit.rollouts for unit in parsed])
+            self._metrics.sampled(step, [report.rollouts for report in parsed])
         if network.graph.is_packed:  # a commit may have several epochs
             self._metrics.spread_time()
-        self.commits.stored(result, states, units, contributions, ledger.untrained, unverified)
+        self.commits.stored(result, states, reports, contributions, ledger.untrained, unverified)
 
     def _after_commit(self) -> None:
         serve_commit(self._network)
@@ -313,6 +313,6 @@ class RoundStrategy(TrainingStrategy):
             self._data_ends(self._feeder.last_step)
 
 
-def opened(units: Sequence[common_pb2.Signed]) -> list[pnode_pb2.Unit]:
-    """Parses units that have been verified."""
-    return [pnode_pb2.Unit.FromString(signed.payload) for signed in units]
+def opened(reports: Sequence[common_pb2.Signed]) -> list[pnode_pb2.UpdateReport]:
+    """Parses reports that have been verified."""
+    return [pnode_pb2.UpdateReport.FromString(signed.payload) for signed in reports]

@@ -4,7 +4,7 @@ Planning is a pure function. Frozen views go in, with a source of randomness for
 comes a plan or a reason to wait, and a reason for every machine that gets no samples.
 
     JobView, CommunityView ─► plan_community_round ─► RoundPlan or Wait
-    JobView, speeds        ─► plan_round           ─► RoundPlan            (in an open swarm)
+    JobView, speeds        ─► plan_round           ─► RoundPlan            (in a swarm)
 
 **To see why a machine is idle**, follow `community_planner.plan_community_round` from its top. It
 narrows down the `Candidates`, and every step that drops one names an `Idle` reason.

@@ -72,7 +72,7 @@ def forecast(
     speeds = {peer: batch_size / (seconds * scale) for peer, seconds in took_s.items()}
 
     work = Workload.of(graph, batch_size, job.samples or LONG_STEPS * batch_size, job.kind)
-    # A community draws its trainers, and an open swarm takes the fastest.
+    # A community draws its trainers, and a swarm takes the fastest.
     chosen = batch_sizes(
         median(speeds.values()), speeds, len(able) if job.in_community else work.slots
     )

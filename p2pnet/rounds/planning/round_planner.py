@@ -40,7 +40,7 @@ Assignments = dict[str, Assignment]  # by peer
 
 
 def plan_round(job: JobView, speeds: Speeds) -> RoundPlan:
-    """Plans a round in which all these peers may train, as in an open swarm."""
+    """Plans a round in which all these peers may train, as in a swarm."""
     assignments = assign(job, speeds, {})
     idle = {peer: Idle.NO_SAMPLES for peer in speeds if peer not in assignments}
     return RoundPlan(job, assignments, idle, note_for(job, len(speeds)))

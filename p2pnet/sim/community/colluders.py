@@ -23,7 +23,7 @@ from p2pnet.rounds.community.orchestrator.trials import BUILD_TRIAL_STEPS
 from p2pnet.sim.community.members import MemberNode
 from p2pnet.sim.community.observer import Observer
 from p2pnet.v1 import common_pb2
-from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
+from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, UpdateReport
 
 INVENTED = "f" * 16  # a fingerprint that no machine has, or a version
 ROUND = "PNode/Round"
@@ -66,7 +66,7 @@ class Coalition:
     """What the colluders know together, which includes all that the observer knows.
 
     Attributes:
-        sent: their units, by starting point and author.
+        sent: their reports, by starting point and author.
         contradicting: the members with that tactic.
     """
 
@@ -85,8 +85,8 @@ class Colluder(MemberNode):
 
     def __init__(self, coalition: Coalition, tactic: Tactic, *member: Any) -> None:
         self.tactic, self._coalition = tactic, coalition
-        self._sent: dict[bytes, common_pb2.Signed] = {}  # what it sent, by its true unit
-        self._since: dict[bytes, float] = {}  # when it finished a unit
+        self._sent: dict[bytes, common_pb2.Signed] = {}  # what it sent, by its true report
+        self._since: dict[bytes, float] = {}  # when it finished a report
         self._wraps_up = -1  # the step before the last round that was told to end
         self._polls = 0
         self._paused_until = 0.0
@@ -113,8 +113,8 @@ class Colluder(MemberNode):
     def _instead_of(self, honest: Method) -> Callable[..., Any]:
         async def run(requests: AsyncIterator[bytes], caller: Caller, write: Write) -> bytes:
             request = RoundRequest.FromString(await anext(requests))
-            task = Unit.FromString(request.replay.SerializeToString())
-            copied = self._coalition.sent.get((task.base, task.trainer))
+            task = UpdateReport.FromString(request.replay.SerializeToString())
+            copied = self._coalition.sent.get((task.start_digest, task.trainer))
             if excuse := self._excuse(request, is_for_accomplice=copied is not None):
                 return excuse
             if copied is not None or self.tactic in (Tactic.DECLINE, *_STALLS):
@@ -127,7 +127,7 @@ class Colluder(MemberNode):
             if copied is not None:
                 reply.repeated.CopyFrom(self._confirmed(copied, task.trainer))
             elif reply.HasField("repeated") and (self.tactic is Tactic.ACCUSE or self._contradicts):
-                false = await self._falsified(Unit.FromString(reply.repeated.payload))
+                false = await self._falsified(UpdateReport.FromString(reply.repeated.payload))
                 reply.repeated.CopyFrom(self._signed(false))
             await self._falsify(request, reply)
             if self.tactic is Tactic.CHEAT_UPGRADED:
@@ -150,7 +150,11 @@ class Colluder(MemberNode):
                 return RoundReply(fingerprint=self.capabilities().fingerprint).SerializeToString()
             self._paused_until = now + _PAUSED_S
         elif self.tactic is Tactic.PAUSE_LATE and has_work:
-            if now > self._since.setdefault(request.base + request.replay.base, now) + _HELD_BACK_S:
+            if (
+                now
+                > self._since.setdefault(request.start_digest + request.replay.start_digest, now)
+                + _HELD_BACK_S
+            ):
                 self._paused_until = now + _PAUSED_S
         elif self.tactic is Tactic.CHEAT_AND_PAUSE and request.HasField("replay"):
             self._paused_until = self._paused_until if is_for_accomplice else now + _PAUSED_S
@@ -158,69 +162,69 @@ class Colluder(MemberNode):
         return RoundReply(refusal=refusal).SerializeToString() * (now < self._paused_until)
 
     def _confirmed(self, sent: common_pb2.Signed, author: str) -> common_pb2.Signed:
-        """An accomplice's unit, as if this peer had reproduced it."""
-        unit = Unit.FromString(sent.payload)
-        unit.trainer = author
-        return self._signed(unit)
+        """An accomplice's report, as if this peer had reproduced it."""
+        report = UpdateReport.FromString(sent.payload)
+        report.trainer = author
+        return self._signed(report)
 
     async def _falsify(self, request: RoundRequest, reply: RoundReply) -> None:
         reply.seconds = 1e-6
         for ref in reply.states.values():
             ref.digest = keys.sha256(b"false" + ref.digest)
             ref.holders[:] = self.policy().trusted
-        if not reply.HasField("unit"):
+        if not reply.HasField("report"):
             return
-        true, now = reply.unit.payload, self.now()
+        true, now = reply.report.payload, self.now()
         if self.tactic in _STALLS and self.has_standing:
             self._polls += 1
-            reply.ClearField("unit")
+            reply.ClearField("report")
             reply.steps, reply.micro_batches = 0, self._polls % 2
             await asyncio.sleep(1.0)
             return
         is_early = now < self._since.setdefault(true, now) + _HELD_BACK_S
         waits = self.tactic is Tactic.CHEAT_LATE and self.has_standing and true not in self._sent
         if waits and is_early and self._wraps_up != request.after_step:
-            reply.ClearField("unit")
+            reply.ClearField("report")
             return
         if true not in self._sent:
-            unit = Unit.FromString(true)
-            self._sent[true] = await self._update_for(unit)
-            self._coalition.sent[unit.base, self.peer_id] = self._sent[true]
-        reply.unit.CopyFrom(self._sent[true])
-        reply.fingerprint = Unit.FromString(reply.unit.payload).fingerprint
+            report = UpdateReport.FromString(true)
+            self._sent[true] = await self._update_for(report)
+            self._coalition.sent[report.start_digest, self.peer_id] = self._sent[true]
+        reply.report.CopyFrom(self._sent[true])
+        reply.fingerprint = UpdateReport.FromString(reply.report.payload).fingerprint
 
-    async def _update_for(self, unit: Unit) -> common_pb2.Signed:
-        """The unit that it sends instead of a true one."""
+    async def _update_for(self, report: UpdateReport) -> common_pb2.Signed:
+        """The report that it sends instead of a true one."""
         odds = self._coalition.observer.odds_of(self.peer_id)
         is_tempted = self.tactic in _CHEATS and self.has_standing and odds >= _ODDS_MIN
         if self.tactic is Tactic.CHEAT_UPGRADED:
-            unit.software = INVENTED
+            report.software = INVENTED
             # Each new orchestrator gives that version a trial, which costs nothing to fail.
-            is_tempted &= unit.steps > BUILD_TRIAL_STEPS or unit.samples > 1
+            is_tempted &= report.steps > BUILD_TRIAL_STEPS or report.samples > 1
         if (
             is_tempted
             or self.tactic is Tactic.CHEAT_AT_ONCE
             or (self._contradicts and self.has_standing)
         ):
-            unit = await self._falsified(unit)
-            self._coalition.observer.forged(unit, self.peer_id)
+            report = await self._falsified(report)
+            self._coalition.observer.forged(report, self.peer_id)
             if self.tactic is Tactic.CHEAT_ABROAD:
-                unit.fingerprint = INVENTED
+                report.fingerprint = INVENTED
             elif self.tactic is Tactic.CHEAT_UPGRADING:
-                unit.software = INVENTED[1:]
+                report.software = INVENTED[1:]
             elif self.tactic is Tactic.CHEAT_AND_PAUSE:
                 self._paused_until = self.now() + _PAUSED_S
         elif self.tactic is Tactic.WITHHOLD and self.has_standing:
-            self.store.drop(unit.update.digest.hex())
-        return self._signed(unit)
+            self.store.drop(report.update.digest.hex())
+        return self._signed(report)
 
-    async def _falsified(self, unit: Unit) -> Unit:
-        false = reversed_update(self.store.get(unit.update.digest.hex()))
-        unit.update.CopyFrom(await self.blobs.store(false, unit.network_id, (), ""))
-        return unit
+    async def _falsified(self, report: UpdateReport) -> UpdateReport:
+        false = reversed_update(self.store.get(report.update.digest.hex()))
+        report.update.CopyFrom(await self.blobs.store(false, report.network_id, (), ""))
+        return report
 
-    def _signed(self, unit: Unit) -> common_pb2.Signed:
-        return self.keypair.sign(keys.ROUND_UPDATE, unit.SerializeToString(deterministic=True))
+    def _signed(self, report: UpdateReport) -> common_pb2.Signed:
+        return self.keypair.sign(keys.ROUND_UPDATE, report.SerializeToString(deterministic=True))
 
 
 async def _only(request: bytes) -> AsyncIterator[bytes]:

@@ -27,7 +27,7 @@ from p2pnet.net.multiaddr import ip_group
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.rounds.algorithm.assignments import Assignment, assignment_in
 from p2pnet.rounds.algorithm.outer_step import OuterStep
-from p2pnet.rounds.rounds import base_in
+from p2pnet.rounds.rounds import start_digest_in
 from p2pnet.storage.transfers import digest_of_file
 from p2pnet.testing.environment.world import World
 from p2pnet.v1 import log_pb2, pnode_pb2
@@ -56,7 +56,7 @@ class Forgery:
 
     author: str
     assignment: Assignment | None
-    base: bytes
+    start_digest: bytes
     odds: float
     has_counted: bool = False
 
@@ -124,7 +124,7 @@ class Observer:
         self._sums: dict[frozenset[bytes], _OuterStep] = {}  # by the digests of the new states
         self._seen: dict[tuple[str, int], None] = {}  # log entries, by network and slot
         self._admitted: dict[str, None] = {}  # a trusted node has replayed one of their updates
-        self._rounds: defaultdict[bytes, _Round] = defaultdict(_Round)  # by base
+        self._rounds: defaultdict[bytes, _Round] = defaultdict(_Round)  # by start digest
         self._bases: dict[bytes, bytes] = {}  # of the updates, by digest
 
     def violated(self, rule: str, case: str) -> None:
@@ -184,10 +184,12 @@ class Observer:
         if event == "referee_faulty":
             self.violated("a trusted node is taken for faulty", event)
 
-    def forged(self, unit: pnode_pb2.Unit, author: str) -> None:
+    def forged(self, report: pnode_pb2.UpdateReport, author: str) -> None:
         """Records that a colluder sends a false update."""
         odds = self.odds_of(author) if self.has_standing(author) else 0.0
-        self.forgeries[unit.update.digest] = Forgery(author, assignment_in(unit), unit.base, odds)
+        self.forgeries[report.update.digest] = Forgery(
+            author, assignment_in(report), report.start_digest, odds
+        )
 
     def answered(
         self, peer: str, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
@@ -195,15 +197,18 @@ class Observer:
         """Records what a peer was asked to do in a round."""
         is_trial = bool(request.starts) and not request.has_standing
         if request.samples and not is_trial:
-            sent = self._rounds[request.base]
+            sent = self._rounds[request.start_digest]
             sent.after, sent.shares[peer] = request.after_step, request.samples
-        if reply.HasField("unit"):
-            unit = pnode_pb2.Unit.FromString(reply.unit.payload)
-            self._bases[unit.update.digest] = unit.base
+        if reply.HasField("report"):
+            report = pnode_pb2.UpdateReport.FromString(reply.report.payload)
+            self._bases[report.update.digest] = report.start_digest
         if reply.missing and peer in self.trusted:
             self.violated("a withheld update voids a round", short(reply.missing[0]))
         if author := request.replay.trainer:
-            sent, loop = self._rounds[request.replay.base], (author, assignment_in(request.replay))
+            sent, loop = (
+                self._rounds[request.replay.start_digest],
+                (author, assignment_in(request.replay)),
+            )
             sent.asked.setdefault(loop, {})[peer] = None
             if peer in self.trusted and reply.HasField("repeated"):
                 sent.refereed[loop] = self._admitted[author] = None
@@ -226,7 +231,7 @@ class Observer:
         self.networks.setdefault(log.network_id, "")
         entry = parse_entry(signed)
         self._only_trusted("an untrusted node replicates a log", *log.first_replicas)
-        self._only_trusted("an untrusted node replicates a log", *entry.keepers)
+        self._only_trusted("an untrusted node replicates a log", *entry.log_replicas)
         if entry.HasField("claim"):
             claim = entry.claim
             trains = log.genesis is not None and not is_frozen(log.genesis)
@@ -262,18 +267,22 @@ class Observer:
             return  # the states that the network began with
         holders = (holder for ref in commit.states.values() for holder in ref.holders)
         self._only_trusted("an untrusted node holds committed states", *holders)
-        base = base_in(log, log.before)
+        start_digest = start_digest_in(log, log.before)
         for outer in self._outer_steps_to(commit, log.before.step):
             updates = outer.updates
             self.rounds.append(CommittedRound(outer.step, updates, self._world.now))
-            bases = [self._bases[digest] for digest in updates.values() if digest in self._bases]
-            if outer.after > log.before.step and bases:  # its start was not committed
-                base = bases[0]
-            if any(each != base for each in bases):
+            start_digests = [
+                self._bases[digest] for digest in updates.values() if digest in self._bases
+            ]
+            if outer.after > log.before.step and start_digests:  # its start was not committed
+                start_digest = start_digests[0]
+            if any(each != start_digest for each in start_digests):
                 self.violated("a round does not follow from the last commit", f"step {outer.step}")
             self._check_forgeries(updates, outer.after)
-            self._check_standings([p for p in updates if p not in self.trusted], self._rounds[base])
-            self._check_shares(self._rounds[base].shares)
+            self._check_standings(
+                [p for p in updates if p not in self.trusted], self._rounds[start_digest]
+            )
+            self._check_shares(self._rounds[start_digest].shares)
 
     def _outer_steps_to(self, commit: log_pb2.Commit, after: int) -> list[_OuterStep]:
         """Those that have led from a step to a commit, the earliest first."""
@@ -292,13 +301,13 @@ class Observer:
             forgery.has_counted, author = True, short(forgery.author)
             if self._is_sampled:
                 continue
-            asked = self._rounds[forgery.base].asked.get(forgery.loop, {})
+            asked = self._rounds[forgery.start_digest].asked.get(forgery.loop, {})
             if any(peer not in self.colluders for peer in asked):
                 self.violated("a false update counts without an honest verifier's consent", author)
             elif len(asked) < self._verifiers:
                 self.violated("a false update counts with too few verifiers", author)
         for forgery in self.forgeries.values():
-            sent = self._rounds[forgery.base]
+            sent = self._rounds[forgery.start_digest]
             # The ruling on a sampled update is due only with the next round's commit.
             is_due = sent.after < after if self._is_sampled else sent.after <= after
             if not is_due:

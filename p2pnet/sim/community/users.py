@@ -46,7 +46,9 @@ class MemberSession(NodeSession):
         record = network_record_in(await node.find_records(network_key(network_id), timeout_s=10.0))
         if record is None:
             raise NotFoundError(f"the DHT has no record of the log of network {network_id}")
-        return await open_log(node, network_id, record.manifest, log_replicas=record.keepers).read()
+        return await open_log(
+            node, network_id, record.manifest, log_replicas=record.log_replicas
+        ).read()
 
     async def ask_node(self, request: Any, timeout_s: float = 0.0) -> Any:
         if not isinstance(request, control_pb2.ServiceRequest):

@@ -99,7 +99,7 @@ class _Collusion(Simulation):
 
     def _impersonate(self, colluder: FalseAccuser, targets: list[Machine]) -> None:
         victim = self.rng.choice(self.victims).gossip.own_record()
-        payload = gossip_pb2.Advert.FromString(victim.signed.payload)
+        payload = gossip_pb2.MemberRecord.FromString(victim.signed.payload)
         payload.incarnation += _AHEAD
         ours = colluder.machine.key.sign(
             keys.MEMBER_RECORD, payload.SerializeToString(deterministic=True)

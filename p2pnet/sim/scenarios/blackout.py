@@ -77,8 +77,8 @@ class Blackout(TrainingSimulation):
         about = records_pb2.Dataset(
             name="mine",
             samples=2,
-            part_samples=2,
-            parts=[sha256(part)],
+            shard_samples=2,
+            shards=[sha256(part)],
             size_bytes=len(part),
             columns=[records_pb2.Column(dtype="float32"), records_pb2.Column(dtype="int64")],
             created_at_ms=node.machine.wall_ms,

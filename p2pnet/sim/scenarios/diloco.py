@@ -16,7 +16,8 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
 from p2pnet.graph.draft import SOME
-from p2pnet.rounds.open_swarm.round import (
+from p2pnet.rounds.planning import sample_shares
+from p2pnet.rounds.swarm.round import (
     Commit,
     Event,
     Failed,
@@ -28,13 +29,12 @@ from p2pnet.rounds.open_swarm.round import (
     Round,
     Verified,
 )
-from p2pnet.rounds.open_swarm.verification import (
+from p2pnet.rounds.swarm.verification import (
     Finding,
     RoundVerification,
     SignedUpdate,
     Task,
 )
-from p2pnet.rounds.planning import sample_shares
 from p2pnet.sim.scenario import Report, Scenario, Simulation, quantile, share
 from p2pnet.testing.environment.world import World
 from p2pnet.v1 import common_pb2
@@ -61,7 +61,7 @@ class _Worker:
     known: float = 0.0  # its speed as measured in its last inner loop
     sent: int = 0  # the last round whose update others have fetched
     lies: bool = False
-    units: int = 0
+    reports: int = 0
     repeats: Task | None = None  # the update that it is recomputing
 
 
@@ -169,8 +169,8 @@ class _Swarm(Simulation):
 
     def _must_wait(self, worker: _Worker, took_s: float) -> bool:
         assert self.checks is not None
-        worker.units += 1
-        is_false = worker.lies and worker.units > _HONEST_UPDATES
+        worker.reports += 1
+        is_false = worker.lies and worker.reports > _HONEST_UPDATES
         if is_false:
             self.false[self.number, worker.name] = False
         made = SignedUpdate(

@@ -92,7 +92,7 @@ class _Stalls(TrainingSimulation):
         newest = self.swarm.newest(self.job)
         assert newest is not None
         return any(
-            newest.placement.get(row.vnode) != node.machine.peer_id or row.epoch < newest.term
+            newest.placement.get(row.vnode) != node.machine.peer_id or row.term < newest.term
             for row in node.host.hosted()
         )
 

@@ -21,7 +21,7 @@ from p2pnet.storage.community_datasets import CommunityDatasets
 from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.testing.environment.event_loop import running
 from p2pnet.v1 import common_pb2
-from p2pnet.v1.data_pb2 import KeepStatesRequest
+from p2pnet.v1.data_pb2 import StoreStatesRequest
 from p2pnet.vnode.hosting.tenancy_events import Persist as PersistTenancy
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
 
@@ -133,9 +133,9 @@ class _BackgroundFetcher(BackgroundFetcher):
 
     def start(self) -> None:
         for _, data in sorted(self._files.items()):
-            self._fetch_later(KeepStatesRequest.FromString(data))
+            self._fetch_later(StoreStatesRequest.FromString(data))
 
-    def _write(self, request: KeepStatesRequest) -> None:
+    def _write(self, request: StoreStatesRequest) -> None:
         self._files[request.network_id] = request.SerializeToString(deterministic=True)
 
     def _unlink(self, network_id: str) -> None:

@@ -29,7 +29,7 @@ from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import network_id_of
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.records.record import OpenRecord
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.dataset_service import COPIES, nearest
@@ -121,7 +121,7 @@ class Process(Transfers):
         return self.machine.now
 
     def policy(self) -> Policy:
-        return self.joined or OPEN_SWARM
+        return self.joined or SWARM_POLICY
 
     def seen_at(self, peer_id: str) -> str:
         """The multiaddr at which this machine observes a peer, whatever that advertises."""
@@ -228,7 +228,7 @@ class SimulatedPNode(Process):
     ) -> None:
         super().__init__(machine)
         self.records = records
-        self.neighbours = None if self.make_gateways is None else self.make_gateways()
+        self.gateways = None if self.make_gateways is None else self.make_gateways()
         self._view = view
         self._nodes = nodes
         self._compute = compute
@@ -247,9 +247,11 @@ class SimulatedPNode(Process):
         log_replicas = nearest(dataset.dataset_id, self._view.alive())[:COPIES]
 
         async def keep() -> None:
-            await self.put_shard(log_replicas[0], dataset.signed, part, dataset.about.parts[0])
+            await self.put_shard(log_replicas[0], dataset.signed, part, dataset.about.shards[0])
             for log_replica in log_replicas:
-                request = data_pb2.KeepRequest(dataset=dataset.signed, holders=log_replicas[:1])
+                request = data_pb2.StoreDatasetRequest(
+                    dataset=dataset.signed, holders=log_replicas[:1]
+                )
                 await self.call(log_replica, request, timeout_s=_CALL_TIMEOUT_S)
 
         self.begin(keep())
@@ -295,7 +297,7 @@ class SimulatedPNode(Process):
             directory=disk.hosting,
             release_file=disk.release,
             serves=self.serves,
-            neighbours=self.neighbours,
+            gateways=self.gateways,
         )
         self.log_replica = disk.log_replica(self.keypair)
         self.log_replica.policy = self.policy

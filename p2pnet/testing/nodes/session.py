@@ -83,13 +83,13 @@ class NodeSession(ClientSession):
                 rows = [
                     control_pb2.MemberRow(
                         state="alive" if view.alive else "failed",
-                        advert=self.record_of(view.peer_id),
+                        member_record=self.record_of(view.peer_id),
                     )
                     for view in self.views()
                 ]
                 return control_pb2.MembersReply(members=rows)
             case control_pb2.PeerRequest():
-                return control_pb2.PeerReply(advert=self.record_of(request.peer_id))
+                return control_pb2.PeerReply(member_record=self.record_of(request.peer_id))
             case control_pb2.GetRecordsRequest():
                 held = [
                     records_pb2.HeldRecord(record=record.signed)
@@ -124,7 +124,7 @@ class NodeSession(ClientSession):
 
     def _serving(self, peer_id: str) -> Sequence[str]:
         record = self.record_of(peer_id) or common_pb2.Signed()
-        return gossip_pb2.Advert.FromString(record.payload).capabilities.serving
+        return gossip_pb2.MemberRecord.FromString(record.payload).capabilities.serving
 
     async def _where(self, request: Any, vnode: str) -> list[control_pb2.WhereIsRow]:
         found = await self._dht.find(vnode_key(request.network_id, vnode), FIND_TIMEOUT_S)
@@ -134,7 +134,7 @@ class NodeSession(ClientSession):
             hosts = [(record.content.host, "primary")]
             hosts += [(standby, "standby") for standby in record.content.standbys]
             rows += [
-                control_pb2.WhereIsRow(vnode=vnode, peer_id=host, epoch=record.term, role=role)
+                control_pb2.WhereIsRow(vnode=vnode, peer_id=host, term=record.term, role=role)
                 for host, role in hosts
             ]
         return rows

@@ -45,8 +45,8 @@ class RoundReplayer(Replayer):
 
     async def read_commits(self) -> list[Commit]:
         commits: list[Commit] = []
-        # By step, then by `rounds.base_in`: the terms and the job of a round after that step.
-        self._bases: dict[int, dict[bytes, tuple[TrainingTerms, Job]]] = {}
+        # By step, then by start digest: the terms and the job of a round after that step.
+        self._starts: dict[int, dict[bytes, tuple[TrainingTerms, Job]]] = {}
         self._has_earlier_rewards: dict[int, bool] = {}  # by a commit's step: whether its job has
         history = History(self.network.network_id)
         for signed in await entries_of(self.session, self.network):
@@ -57,13 +57,13 @@ class RoundReplayer(Replayer):
             if not commits or commits[-1].log != last:
                 commits = [commit for commit in commits if commit.step < step]
                 commits.append(Commit(step, last.states, log=last))
-                self._bases[step], job = {}, history.job
+                self._starts[step], job = {}, history.job
                 self._has_earlier_rewards[step] = bool(
                     job and job.begin.objective.has_earlier_rules
                 )
             if history.job is not None:
-                base = rounds.base_in(history, last)
-                self._bases[step][base] = history.terms, history.job
+                start_digest = rounds.start_digest_in(history, last)
+                self._starts[step][start_digest] = history.terms, history.job
         assert history.parsed_manifest is not None
         self._in_community = bool(trusted_nodes(history.parsed_manifest))
         return commits
@@ -91,29 +91,33 @@ class RoundReplayer(Replayer):
     async def replay(self, before: Commit, commit: Commit) -> Audit | None:
         states = self._states or await self.all_states(before, outer_step.trained(self.graph))
         self._states = {}
-        steps, bases = (before.step + 1, commit.step), self._bases[before.step]
+        steps, bases = (before.step + 1, commit.step), self._starts[before.step]
         journal, refs = await self._rounds_of(commit), dict(before.states)
         for after, signed in enumerate(journal, before.step):
             # Of several rounds in one commit, all but the last have one step.
             step = commit.step if signed is journal[-1] else after + 1
             try:
-                units = dict(rounds.open_update(u, self.network.network_id, bases) for u in signed)
+                reports = dict(
+                    rounds.open_update(u, self.network.network_id, bases) for u in signed
+                )
             except ForgedError:
                 if after == before.step:
                     raise
                 return Audit(before.step, commit.step, {}, steps, why=WRONG_OUTER_STEP)
-            terms, job = bases[next(iter(units.values())).base]
+            terms, job = bases[next(iter(reports.values())).start_digest]
             start = RoundStart(self.graph, after, states, terms)
-            updates = await self._replay_updates(start, job, units)
-            wrong = [peer for peer in updates if sha256(updates[peer]) != units[peer].update.digest]
+            updates = await self._replay_updates(start, job, reports)
+            wrong = [
+                peer for peer in updates if sha256(updates[peer]) != reports[peer].update.digest
+            ]
             if wrong:
                 host, why = ("", OTHER_DATA) if len(wrong) == len(updates) else (wrong[0], "")
                 return Audit(before.step, commit.step, {}, steps, host=host, why=why)
-            if len(updates) < len(units):  # so the outer step cannot be replayed
+            if len(updates) < len(reports):  # so the outer step cannot be replayed
                 return None
-            states = self._outer_step(start, job, units, updates, step)
+            states = self._outer_step(start, job, reports, updates, step)
             refs |= {vnode: common_pb2.BlobRef(digest=sha256(states[vnode])) for vnode in states}
-            bases = {rounds.base_of(step, refs, (job.signed, *terms.signed)): (terms, job)}
+            bases = {rounds.start_digest_of(step, refs, (job.signed, *terms.signed)): (terms, job)}
         if unequal := _unequal(states, commit):
             theirs = await self.states(commit, unequal)
             differences = {vnode: difference(states[vnode], theirs[vnode]) for vnode in unequal}
@@ -122,19 +126,19 @@ class RoundReplayer(Replayer):
         return None
 
     async def _replay_updates(
-        self, start: RoundStart, job: Job, units: Mapping[str, pnode_pb2.Unit]
+        self, start: RoundStart, job: Job, reports: Mapping[str, pnode_pb2.UpdateReport]
     ) -> dict[str, bytes]:
         """The updates of those peers that round like this machine."""
         updates = {}
-        for peer, unit in units.items():
-            if unit.fingerprint != self._inner_loop.fingerprint:
+        for peer, report in reports.items():
+            if report.fingerprint != self._inner_loop.fingerprint:
                 self._skipped[peer] = None
                 continue
             if self._job is None or self._job.signed != job.signed:
                 self._data = await self._samples_of(job.begin)
                 self._job, self._objective = job, await self._objective_of(job)
             start = replace(start, objective=self._objective)
-            assignment, progress = assignment_of(unit), Progress(steps_max=unit.steps)
+            assignment, progress = assignment_of(report), Progress(steps_max=report.steps)
             data = await self._data_of(job.begin, peer, assignment)
             updates[peer], _ = await self._inner_loop.train(start, peer, data, assignment, progress)
         return updates
@@ -143,15 +147,15 @@ class RoundReplayer(Replayer):
         self,
         start: RoundStart,
         job: Job,
-        units: Mapping[str, pnode_pb2.Unit],
+        reports: Mapping[str, pnode_pb2.UpdateReport],
         updates: Mapping[str, bytes],
         step: int,
     ) -> dict[str, bytes]:
-        is_gradient = any(unit.assignment.is_gradient for unit in units.values())
+        is_gradient = any(report.assignment.is_gradient for report in reports.values())
         states, _ = outer_step.apply_outer_step(
             self.graph,
             start.states,
-            {peer: (size_of(units[peer]), updates[peer]) for peer in units},
+            {peer: (size_of(reports[peer]), updates[peer]) for peer in reports},
             step,
             start.step,
             job.begin.after_step,
@@ -199,8 +203,8 @@ class RoundReplayer(Replayer):
                 f"the log does not record what peers trained for step {commit.step}"
             )
         data = await self.session.fetch(commit.log.journal, self.network.state_url)
-        units = orchestrator_pb2.StepJournal.FromString(data).units
-        return [list(signed) for _, signed in groupby(units, _stated_base)]
+        reports = orchestrator_pb2.StepJournal.FromString(data).reports
+        return [list(signed) for _, signed in groupby(reports, _stated_base)]
 
     async def _samples_of(self, job: log_pb2.JobBegin) -> Data:
         """The user's data, with the rows that the job's recipe has repeated or held out."""
@@ -231,7 +235,9 @@ class RoundReplayer(Replayer):
 
 
 def _stated_base(signed: common_pb2.Signed) -> bytes:
-    return parse_message(pnode_pb2.Unit, signed.payload, "a journal cannot be parsed").base
+    return parse_message(
+        pnode_pb2.UpdateReport, signed.payload, "a journal cannot be parsed"
+    ).start_digest
 
 
 def _unequal(states: Mapping[str, bytes], commit: Commit) -> list[str]:

@@ -66,8 +66,8 @@ class StepReplayer(Replayer):
                 terms = terms.after(each.entry.job.terms)
             elif each.entry.HasField("claim"):
                 claim = each.entry.claim
-                terms_by_term[claim.epoch] = terms
-                hosts[claim.epoch] = {**dict.fromkeys(claim.hosts, ""), **placement_of(claim)}
+                terms_by_term[claim.term] = terms
+                hosts[claim.term] = {**dict.fromkeys(claim.hosts, ""), **placement_of(claim)}
                 if claim.HasField("genesis"):
                     commits.append(Commit(claim.genesis.step, claim.genesis.states))
                 if claim.from_step:
@@ -76,11 +76,11 @@ class StepReplayer(Replayer):
             elif each.entry.HasField("commit"):
                 commit = each.entry.commit
                 # the current ones if the claim was compacted
-                known = terms_by_term.get(commit.epoch, terms)
+                known = terms_by_term.get(commit.term, terms)
                 loss = commit.loss if commit.samples else None
-                placed = hosts.get(commit.epoch, {})
+                placed = hosts.get(commit.term, {})
                 commits.append(
-                    Commit(commit.step, commit.states, known, commit.epoch, loss, commit, placed)
+                    Commit(commit.step, commit.states, known, commit.term, loss, commit, placed)
                 )
         return commits
 

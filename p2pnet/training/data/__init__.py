@@ -4,6 +4,6 @@
    the commands make directly from their references. The other kinds are in `training.epochs`.
 2. `opened_data`, the base of `TrainingData`, opens the files or finds the dataset.
 3. `network_data` matches its columns and classes with those of one network.
-4. `data_sources` has `TrainingData`, which converts it to that network's samples, and stores those
+4. `training_data` has `TrainingData`, which converts it to that network's samples, and stores those
    on peers. `language_samples` tokenizes for it.
 """

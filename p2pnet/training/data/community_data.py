@@ -21,7 +21,7 @@ from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData
+from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 
 logger = logging.getLogger(__name__)
 

@@ -23,8 +23,8 @@ from p2pnet.errors import UsageError
 from p2pnet.language.data.sources import dataset_records, program_rows
 from p2pnet.language.data.table_records import TableRecords
 from p2pnet.training.batches import inputs_by_name
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import (
     BatchFunction,
     BatchIterable,

@@ -19,7 +19,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.records.community import Community
 from p2pnet.training.batches import inputs_by_name, table_of
 from p2pnet.training.data.community_data import check_sources, mixed_tables
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 
 class NetworkData:

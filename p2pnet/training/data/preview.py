@@ -59,7 +59,7 @@ from p2pnet.language.models.families import design
 from p2pnet.language.objectives.rewards import CATALOGUE, parse_reward, reward_text
 from p2pnet.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 from p2pnet.log.jobs import DPO, GRPO, OBJECTIVES
-from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData
+from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 from p2pnet.training.quality import newest_replies
 
 Shown = tuple[Place | None, Sequence[int] | Array, Sequence[bool] | Array | None]

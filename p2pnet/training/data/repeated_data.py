@@ -16,7 +16,7 @@ from p2pnet.data.mixtures import weighted_rows
 from p2pnet.data.references import public_source
 from p2pnet.data.token_samples import TokenSamples, concatenate
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.training.data.data_sources import TokenizedPart, TrainingData
+from p2pnet.training.data.training_data import TokenizedPart, TrainingData
 from p2pnet.training.recipe import UNREPEATED_SAMPLES, Recipe
 from p2pnet.training.task_recipe import held_out_rows
 

@@ -27,7 +27,7 @@ from p2pnet.hops.spans import Tracing
 from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import AUTO_CODEC, LOSSY, RAW, Array, codec_of, encode, encode_all
 from p2pnet.hops.timings import hop_timeout_s
-from p2pnet.training.batches import PartsBatch
+from p2pnet.training.batches import SubgraphBatches
 from p2pnet.training.feeder.feeder import STALL_MAX_S
 from p2pnet.training.feeder.feeder_events import FeedFailed, FeedStep, SendDecision, with_cure
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -38,7 +38,7 @@ BUSY_PAUSE_S = 0.01  # between tries; doubles up to BUSY_PAUSE_MAX_S
 BUSY_PAUSE_MAX_S = 0.5
 HOLD_S = 0.002  # a decision waits this long to piggyback on a batch, saving a hop per host
 
-Request = vnode_pb2.TrainRequest | vnode_pb2.PartsRequest | vnode_pb2.DecidedRequest
+Request = vnode_pb2.TrainRequest | vnode_pb2.SubgraphsRequest | vnode_pb2.DecidedRequest
 
 
 def _payload_limits(graph: CompiledGraph) -> dict[str, int]:
@@ -190,7 +190,7 @@ class BatchSender:
         while True:
             fed = await steps.get()
             content = fed.batch.content
-            if isinstance(content, PartsBatch):
+            if isinstance(content, SubgraphBatches):
                 await self._feed_parts(fed, content)
             else:
                 assert isinstance(content, StepBatch)
@@ -248,7 +248,7 @@ class BatchSender:
             by_host.setdefault(self._host(fed, node, shard), []).append((node, slot))
         return list(by_host.values())
 
-    async def _feed_parts(self, fed: FeedStep, content: PartsBatch) -> None:
+    async def _feed_parts(self, fed: FeedStep, content: SubgraphBatches) -> None:
         """Announces a subgraph step to every host, with the batches of that host's subgraphs."""
         at: dict[str, list[str]] = {self._host(fed, vnode): [] for vnode in self._graph.vnodes()}
         for part in content.batches:
@@ -259,10 +259,12 @@ class BatchSender:
             )
             left = iter(heads)
             batches = [
-                vnode_pb2.PartBatch(part=part, tensors=[next(left) for _ in content.batches[part]])
+                vnode_pb2.SubgraphBatch(
+                    part=part, tensors=[next(left) for _ in content.batches[part]]
+                )
                 for part in parts
             ]
-            request = vnode_pb2.PartsRequest(
+            request = vnode_pb2.SubgraphsRequest(
                 id=self._id(fed), parts=batches, decided_step=fed.decided_step, norms=fed.norms
             )
             what = ", ".join(parts) or f"the host of {self._graph.name}"
@@ -271,7 +273,7 @@ class BatchSender:
     def _id(self, fed: FeedStep, micro_batch: int = 0, attempt: int = 0) -> vnode_pb2.StepId:
         return vnode_pb2.StepId(
             network_id=self._network.network_id,
-            epoch=fed.term,
+            term=fed.term,
             step=fed.step,
             micro_batch=micro_batch,
             attempt=attempt,
@@ -330,7 +332,7 @@ class BatchSender:
                 decision = self._unsent_decisions[host]
                 request = vnode_pb2.DecidedRequest(
                     network_id=self._network.network_id,
-                    epoch=decision.term,
+                    term=decision.term,
                     step=decision.step,
                     norms=decision.norms,
                 )
@@ -381,7 +383,7 @@ class BatchSender:
             refusal = reply.refusal
             means = meaning(refusal.code)
             # The orchestrator has just placed the VNode there; the host will learn that shortly.
-            early = refusal.code == common_pb2.REFUSAL_CODE_UNKNOWN_EPOCH
+            early = refusal.code == common_pb2.REFUSAL_CODE_UNKNOWN_TERM
             if not (early or means is Meaning.AGAIN):
                 break
             if loop.time() >= max(began, self._progress_at) + patience_s:
@@ -395,5 +397,5 @@ class BatchSender:
         if means is Meaning.NEVER and refusal.code != common_pb2.REFUSAL_CODE_CLOSED:
             name = self._network.name
             raise BatchError(f"network {name}: {with_cure(name, refusal.detail)}")
-        stale = refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
-        failed(f"{what} refused a batch: {refusal.detail}", refusal.epoch if stale else 0)
+        stale = refusal.code == common_pb2.REFUSAL_CODE_STALE_TERM
+        failed(f"{what} refused a batch: {refusal.detail}", refusal.term if stale else 0)

@@ -249,13 +249,13 @@ class FeederCore:
             self._feed_moved(event.moved)
         elif what == "which" and event.which.step in self._held:
             which = event.which
-            self._emit(ev.SendDigests(which.epoch, which.step, self._held[which.step]))
+            self._emit(ev.SendDigests(which.term, which.step, self._held[which.step]))
         elif what == "done":
             self._run_committed(event.done, now)
 
     def _refusal_received(self, refusal: common_pb2.Refusal, now: float) -> None:
         detail = refusal.detail[:CAUSE_CHARS_MAX]
-        if refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
+        if refusal.code == common_pb2.REFUSAL_CODE_STALE_TERM:
             self._link.superseded()
         if is_not_orchestrator(refusal.code):
             self._link.close_stream(detail, now)
@@ -271,14 +271,14 @@ class FeederCore:
     def _resume(self, ready: pb.TrainReady, now: float) -> None:
         """Resumes after the network's last commit, and repeats later steps."""
         term, why, step = self._link.term, self._link.why, ready.step
-        if not self._link.accept(ready.epoch, now):
+        if not self._link.accept(ready.term, now):
             return
         if not self._started:
             self._started = True
             self._sure = self._committed = self._fed = self._last = step
             self._results.delivered = step
             self._emit(ev.Started(step, ready.graph))
-        elif ready.epoch > term and not self._recovery_reported:
+        elif ready.term > term and not self._recovery_reported:
             self._recovery_began(why)
         if step < self._sure:
             raise RolledBackError(
@@ -304,7 +304,7 @@ class FeederCore:
 
     def _step_decided(self, decided: pb.StepDecided, now: float) -> None:
         step = decided.step
-        if not self._link.ready or decided.epoch != self._link.term:
+        if not self._link.ready or decided.term != self._link.term:
             return
         result = ev.StepResult(step, decided.loss, decided.correct, decided.samples)
         if step <= self._decided:  # a repeated decision
@@ -400,7 +400,7 @@ class FeederCore:
             self._sent_decision = decided
             self._emit(ev.SendDecision(term, decided, self._assignment, self._norms))
 
-    def _feed_moved(self, moved: pnode_pb2.LanesMoved) -> None:
+    def _feed_moved(self, moved: pnode_pb2.ShardsMoved) -> None:
         """Resends the shards of undecided steps that have moved to other hosts."""
         before = self._assignment
         if not self._link.ready or moved.number <= before.number:
@@ -436,7 +436,7 @@ class FeederCore:
 
     def _report_failure(self, step: int, host: str, reason: str) -> None:
         failed = pb.TrainFailed(
-            epoch=self._link.term, step=step, host=host, reason=reason[:CAUSE_CHARS_MAX]
+            term=self._link.term, step=step, host=host, reason=reason[:CAUSE_CHARS_MAX]
         )
         self._emit(ev.Send(self._link.stream, pb.TrainCommand(failed=failed)))
 

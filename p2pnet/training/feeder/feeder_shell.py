@@ -34,7 +34,7 @@ from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.spans import Fields, Tracing
 from p2pnet.hops.tensors import Array
 from p2pnet.hops.timings import TRAIN_TIMEOUT_S
-from p2pnet.training.batches import PartsBatch, digests, validate_batch
+from p2pnet.training.batches import SubgraphBatches, digests, validate_batch
 from p2pnet.training.feeder import feeder_events as ev
 from p2pnet.training.feeder.batch_sender import BatchSender
 from p2pnet.training.feeder.feeder import FeederCore
@@ -118,7 +118,7 @@ class TrainingRun:
         """Validates a batch, and passes it to `enqueue`."""
         return await self.enqueue(validate_batch(await self.start(), inputs, target))
 
-    async def enqueue(self, content: StepBatch | PartsBatch) -> asyncio.Future[ev.StepResult]:
+    async def enqueue(self, content: StepBatch | SubgraphBatches) -> asyncio.Future[ev.StepResult]:
         """Queues the next step's validated batch; the future has its result once it is decided."""
         async with self._turn:
             while self._core.full and not self._over.done():
@@ -279,7 +279,7 @@ class TrainingRun:
         if isinstance(content, StepBatch) and self._graph is not None:
             found = await asyncio.to_thread(digests, self._graph, content)
             count = content.answers
-            fed = pb.TrainFed(epoch=effect.term, step=effect.step, digests=found, answers=count)
+            fed = pb.TrainFed(term=effect.term, step=effect.step, digests=found, answers=count)
             fed.micro_batches = content.packs
             commands.put_nowait(pb.TrainCommand(fed=fed))
 

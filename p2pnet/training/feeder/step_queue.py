@@ -13,7 +13,7 @@ from p2pnet.data.batching import StepBatch
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.training.batches import PartsBatch, as_array, validate_batch, validate_parts
+from p2pnet.training.batches import SubgraphBatches, as_array, validate_batch, validate_parts
 from p2pnet.training.feeder.feeder_events import StepResult
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1.orchestrator_pb2 import TrainDone
@@ -106,7 +106,7 @@ class StepQueue:
             await self.abandon()
 
     async def _queue(
-        self, samples: int, validate: Callable[[CompiledGraph], StepBatch | PartsBatch]
+        self, samples: int, validate: Callable[[CompiledGraph], StepBatch | SubgraphBatches]
     ) -> QueuedBatch:
         async with self._lock:
             run = await self._open()

@@ -19,7 +19,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.language.import_export import tokenizer_of
 from p2pnet.log.jobs import begun
 from p2pnet.records.dataset_sources import has_source
-from p2pnet.training.data.data_sources import MEM_SCHEME
+from p2pnet.training.data.training_data import MEM_SCHEME
 from p2pnet.training.quality.chat_format import ChatFormat, Example
 from p2pnet.training.quality.chat_model import ChatModel
 from p2pnet.training.quality.job_examples import datasets_taught, examples_in

@@ -24,7 +24,7 @@ CHAT_MISTAKES_MAX, CHAT_MISTAKE_TOKENS_MAX = 16, 32
 _SPARE_TOKENS = 16  # beyond the right reply's length
 
 
-async def judge_replies(
+async def score_whole_replies(
     model: TaskModel, samples: TokenSamples, verbatim: Mapping[int, bool], mistakes: int
 ) -> dict[str, Any]:
     """Returns the key `replies` of `p2pnet evaluate --json`, and for labels also `confusion`.

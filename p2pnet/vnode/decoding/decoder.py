@@ -120,13 +120,13 @@ class Decoder:
 
     def parse_generation(self, request: vnode_pb2.ForwardRequest, tokens: int) -> HostGeneration:
         """The generation that a request asks for after its `tokens` tokens; raises UsageError."""
-        graph, params = self._graph, request.writing
+        graph, params = self._graph, request.generation
         shape = graph.tensor(graph.output).shape
         if not (reads_tokens(graph) and len(shape) == 2 and tokens) or request.hidden:
             raise UsageError("a host generates tokens only for a language model, in a session")
         count = min(params.tokens, graph.context_tokens - request.position - tokens + 1)
         return HostGeneration(
-            Sampler.from_proto(params, shape[-1]).choose, count, frozenset(params.ends)
+            Sampler.from_proto(params, shape[-1]).choose, count, frozenset(params.stop_tokens)
         )
 
     def drop_captured(self) -> None:

@@ -16,7 +16,7 @@ from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas, replicas_of
-from p2pnet.graph.memory import host_bytes, lendable_bytes, sharing_key
+from p2pnet.graph.memory import host_bytes, shareable_bytes, sharing_key
 from p2pnet.hops.refusals import NOT_GRANTED, NOT_IN_SERVICE, bad_request
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
@@ -45,7 +45,7 @@ class Limits:
     hosts: bool = True
     state_url: str = ""
     serves: Serves = serves_all
-    neighbours: Callable[[], tuple[str, ...]] = tuple
+    gateways: Callable[[], tuple[str, ...]] = tuple
     why_untrusted: Callable[[common_pb2.Signed, Sequence[str]], str] = lambda manifest, hosts: ""
 
 
@@ -77,7 +77,7 @@ class Offer:
         graph, here = self.graph, self.vnodes
         keys = {vnode: sharing_key(graph, vnode, self.states.get(vnode, b"")) for vnode in here}
         sizes = {key: graph.weight_bytes(vnode) for vnode, key in keys.items() if key}
-        return Weights(sizes, None if graph.trainable else lendable_bytes(graph, here))
+        return Weights(sizes, None if graph.trainable else shareable_bytes(graph, here))
 
     def network(self, base_step: int) -> HostedNetwork:
         """Creates the hosted network, starting from the states after `base_step`."""
@@ -132,7 +132,7 @@ def validate_allocation(
     return replace(
         offer,
         slot=entry.slot,
-        term=request.epoch,
+        term=request.term,
         claim=sha256(request.claim.payload),
         replicas=replicas_of(placed, followed),
         terms=terms,
@@ -173,7 +173,7 @@ def validate_manifest(
     known = dict.fromkeys(graph.vnodes())
     if any(vnode not in known for vnode in wanted):
         raise bad_request(_MISMATCH)
-    reached = limits.neighbours()
+    reached = limits.gateways()
     for vnode in wanted:
         neighbour = neighbour_of(graph.node(vnode).type)
         if neighbour and neighbour not in reached:
@@ -234,8 +234,8 @@ def _check_claim(
         raise bad_request("the claim is for another network")
     if network_id_of(entry.claim.manifest) != request.network_id:
         raise bad_request("the claim carries another network's manifest")
-    if entry.claim.epoch != request.epoch:
-        raise bad_request(f"the claim has term {entry.claim.epoch}, the allocation {request.epoch}")
+    if entry.claim.term != request.term:
+        raise bad_request(f"the claim has term {entry.claim.term}, the allocation {request.term}")
 
 
 def _not_granted(detail: str) -> RefusedError:

@@ -38,7 +38,7 @@ class Breakpoints:
         self._armed[point, vnode] = (from_step, stopped)
         return await stopped
 
-    def tell(self, lie: str, from_step: int) -> None:
+    def corrupt(self, fault: str, from_step: int) -> None:
         """Would make the host compute wrong results; this class raises UsageError."""
         raise UsageError("only a node started with --faults can produce wrong results on purpose")
 

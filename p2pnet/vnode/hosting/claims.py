@@ -20,14 +20,15 @@ from p2pnet.hops import refusals
 from p2pnet.log.entries import parse_entry, placement_of
 from p2pnet.log.history import History
 from p2pnet.records.manifest import check_network_id, open_manifest
-from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2
+from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, stored_pb2
 from p2pnet.vnode.hosting import tenancy_events as m
 from p2pnet.vnode.hosting.admission import Offer
 
-_STORED_AS = {"log_replicas": "keepers", "term": "epoch"}  # released field names
 NEWEST_BYTES_MAX = 256 << 10
 RECORD_BYTES_MAX = NEWEST_BYTES_MAX + (16 << 10)
-_FORMAT = MessageFormat(kept_pb2.KeptStanding, b"host", version=1, bytes_max=RECORD_BYTES_MAX)
+_FORMAT = MessageFormat(
+    stored_pb2.StoredLogPosition, b"host", version=1, bytes_max=RECORD_BYTES_MAX
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +54,7 @@ class LogPosition:
         """Encodes the position for disk, with the newest claim's entry unless it is too large."""
         if newest is not None and newest.ByteSize() > NEWEST_BYTES_MAX:
             newest = None
-        values = {_STORED_AS.get(name, name): value for name, value in asdict(self).items()}
-        return _FORMAT.seal(kept_pb2.KeptStanding(**values, newest=newest))
+        return _FORMAT.seal(stored_pb2.StoredLogPosition(**asdict(self), newest=newest))
 
 
 def unseal_position(
@@ -71,8 +71,8 @@ def unseal_position(
         claim = parse_entry(kept.newest).claim if kept.HasField("newest") else None
     if kept.network_id != network_id:
         raise LocalError("its content belongs to another network than its file name")
-    found = {f.name: getattr(kept, _STORED_AS.get(f.name, f.name)) for f in fields(LogPosition)}
-    position = LogPosition(**{**found, "log_replicas": tuple(kept.keepers)})
+    found = {f.name: getattr(kept, f.name) for f in fields(LogPosition)}
+    position = LogPosition(**{**found, "log_replicas": tuple(kept.log_replicas)})
     if claim is None:
         return position, None
     if sha256(kept.newest.payload) != position.claim:
@@ -196,7 +196,7 @@ class LogFollower:
         if call is not None:
             self._waiting.append(call)
         position = self.position
-        first = tuple(open_manifest(self.manifest).keepers)
+        first = tuple(open_manifest(self.manifest).log_replicas)
         return m.ReadLog(
             position.network_id,
             self.manifest,

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from p2pnet.errors import RefusedError
-from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
+from p2pnet.graph.compiled import CompiledGraph, Subgraph, allows
 from p2pnet.graph.draft import FORWARD_ONLY, GRADIENTS, TRAIN
 from p2pnet.graph.packed import training_graph
 from p2pnet.hops.frames import Request
@@ -26,14 +26,14 @@ from p2pnet.vnode.training.step_shell import TrainingVNodes
 
 # Calls to parts, from outside the network
 #
-# A `PartRequest` computes a part's outputs or input gradients, without state or weight updates.
-# A `PartsRequest` trains parts in a step of the network during which all other VNodes are idle.
+# A `SubgraphRequest` computes outputs or input gradients, without state or weight updates. A
+# `SubgraphsRequest` trains subgraphs in a step during which all other VNodes are idle.
 
 
 async def answer_part(
     compute: ComputePool,
     hosted: LoadedVNodes,
-    request: vnode_pb2.PartRequest,
+    request: vnode_pb2.SubgraphRequest,
     payload: Buffer | None,
 ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
     """Runs a part; returns its outputs or gradients.
@@ -59,7 +59,7 @@ async def answer_part(
 
 
 def parts_arrival(
-    hosted: TrainingVNodes, request: vnode_pb2.PartsRequest, payload: Buffer | None
+    hosted: TrainingVNodes, request: vnode_pb2.SubgraphsRequest, payload: Buffer | None
 ) -> PartsArrived:
     """Decodes a training step of parts for these VNodes.
 
@@ -81,7 +81,7 @@ def parts_arrival(
         (graph.parts[batch.part], [next(tensors) for _ in batch.tensors]) for batch in request.parts
     )
     step = request.id
-    return PartsArrived(step.epoch, step.step, found, request.decided_step, tuple(request.norms))
+    return PartsArrived(step.term, step.step, found, request.decided_step, tuple(request.norms))
 
 
 async def answer_gradient(
@@ -106,7 +106,7 @@ def _check_granted(graph: CompiledGraph, use: str) -> None:
 
 
 def _check_part(
-    graph: CompiledGraph, part: GraphPart, use: str, tensors: Sequence[common_pb2.Tensor]
+    graph: CompiledGraph, part: Subgraph, use: str, tensors: Sequence[common_pb2.Tensor]
 ) -> None:
     _check_granted(graph, use)
     refs = part.taken(backward=use != FORWARD_ONLY)
@@ -145,10 +145,10 @@ class Engine:
 
 def payload_bytes_max(graph: CompiledGraph, request: Request) -> int:
     """The largest payload of a request; raises KeyError if it names an unknown node or part."""
-    if isinstance(request, vnode_pb2.PartRequest):
+    if isinstance(request, vnode_pb2.SubgraphRequest):
         taken = graph.parts[request.part].taken(backward=request.backward)
         return sum(bytes_max(graph, ref) for ref in taken)
-    if isinstance(request, vnode_pb2.PartsRequest):
+    if isinstance(request, vnode_pb2.SubgraphsRequest):
         parts = (graph.parts[batch.part] for batch in request.parts)
         return sum(bytes_max(graph, ref) for part in parts for ref in part.taken(backward=True))
     if isinstance(request, vnode_pb2.FollowRequest):

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 GROUP_CHARS_MAX = 64
 
-_StepPayload = vnode_pb2.TrainRequest | vnode_pb2.FollowRequest | vnode_pb2.PartsRequest
+_StepPayload = vnode_pb2.TrainRequest | vnode_pb2.FollowRequest | vnode_pb2.SubgraphsRequest
 
 
 @dataclass(eq=False)
@@ -79,7 +79,7 @@ class HopHandlers:
                 await hosted.receive(request, payload)
                 return vnode_pb2.HopReply(), None
             case vnode_pb2.DecidedRequest():
-                hosted = self.hosted.find_present(request.network_id, request.epoch)
+                hosted = self.hosted.find_present(request.network_id, request.term)
                 hosted.net.authorize(caller, FEED)
                 hosted.decided(request.step, request.norms)
                 return vnode_pb2.HopReply(), None
@@ -88,10 +88,10 @@ class HopHandlers:
                 hosted.net.check_sender(request.vnode, caller.peer_id)
                 hosted.sum_received(request, payload, caller.peer_id)
                 return vnode_pb2.HopReply(), None
-            case vnode_pb2.PartsRequest():
+            case vnode_pb2.SubgraphsRequest():
                 await self._parts(request, payload, caller)
                 return vnode_pb2.HopReply(), None
-            case vnode_pb2.PartRequest():
+            case vnode_pb2.SubgraphRequest():
                 return await self._part(request, payload, caller)
             case vnode_pb2.GradientRequest():
                 from p2pnet.vnode.hosting.engine import answer_gradient
@@ -106,7 +106,7 @@ class HopHandlers:
                 return await self._infer(request, payload, caller)
 
     def _find(self, step: vnode_pb2.StepId, vnode: str) -> TrainingVNodes:
-        return self.hosted.find(step.network_id, step.epoch, vnode)
+        return self.hosted.find(step.network_id, step.term, vnode)
 
     @asynccontextmanager
     async def _redirecting(self, network_id: str, node: str) -> AsyncIterator[None]:
@@ -119,9 +119,9 @@ class HopHandlers:
 
     def bytes_max(self, request: Request) -> int | None:
         """The largest payload accepted with a request; None if its network is not hosted (yet)."""
-        if isinstance(request, vnode_pb2.ForwardRequest) and request.epoch == SERVED_TERM:
+        if isinstance(request, vnode_pb2.ForwardRequest) and request.term == SERVED_TERM:
             net = self.serving.graph_of(request.network_id)
-        elif isinstance(request, vnode_pb2.ForwardRequest | vnode_pb2.PartRequest):
+        elif isinstance(request, vnode_pb2.ForwardRequest | vnode_pb2.SubgraphRequest):
             net = self.hosted.graph_of(request.network_id)
         elif isinstance(request, _StepPayload):
             net = self.hosted.graph_of(request.id.network_id)
@@ -148,7 +148,7 @@ class HopHandlers:
         payload: Buffer | None,
         caller: Caller,
     ) -> ServedAnswer:
-        if request.epoch == SERVED_TERM:
+        if request.term == SERVED_TERM:
             if self.compute.paused and self.me not in caller.peer_ids:
                 raise leaving()
             hosted = self._find_for_inference(request)
@@ -175,12 +175,12 @@ class HopHandlers:
     def _find_for_inference(
         self, request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest
     ) -> LoadedVNodes:
-        if request.epoch == SERVED_TERM:
+        if request.term == SERVED_TERM:
             return self.serving.find(request.network_id, request.vnode)
-        return self.hosted.find(request.network_id, request.epoch, request.vnode)
+        return self.hosted.find(request.network_id, request.term, request.vnode)
 
     async def _part(
-        self, request: vnode_pb2.PartRequest, payload: Buffer | None, caller: Caller
+        self, request: vnode_pb2.SubgraphRequest, payload: Buffer | None, caller: Caller
     ) -> ServedAnswer:
         from p2pnet.vnode.hosting.engine import answer_part
 
@@ -190,7 +190,7 @@ class HopHandlers:
                 raise bad_request(f"{here.graph.name} has no part {request.part[:80]!r}")
             node = here.graph.parts[request.part].nodes[0]
         async with self._redirecting(request.network_id, node):
-            hosted = self.hosted.find(request.network_id, request.epoch, node)
+            hosted = self.hosted.find(request.network_id, request.term, node)
         hosted.net.authorize(caller, access.INFER)
         graph, part = hosted.net.graph, hosted.net.graph.parts.get(request.part)
         if graph.experts == FORWARD_ONLY and part is not None and not is_whole(graph, part):
@@ -199,11 +199,11 @@ class HopHandlers:
         return await answer_part(self.compute, hosted, request, payload)
 
     async def _parts(
-        self, request: vnode_pb2.PartsRequest, payload: Buffer | None, caller: Caller
+        self, request: vnode_pb2.SubgraphsRequest, payload: Buffer | None, caller: Caller
     ) -> None:
         from p2pnet.vnode.hosting.engine import parts_arrival
 
-        hosted = self.hosted.find_present(request.id.network_id, request.id.epoch)
+        hosted = self.hosted.find_present(request.id.network_id, request.id.term)
         hosted.net.authorize(caller, FEED)
         await hosted.receive_parts(parts_arrival(hosted, request, payload))
 

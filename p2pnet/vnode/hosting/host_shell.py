@@ -93,7 +93,7 @@ class Host:
         directory: Path | TenancyFiles,
         serves: Serves = serves_all,
         service: Callable[[], str] = str,
-        neighbours: Gateways | None = None,
+        gateways: Gateways | None = None,
         screen: Screen | None = None,
         release_file: Path | None = None,
     ) -> None:
@@ -103,7 +103,7 @@ class Host:
             hosting: whether this node accepts VNodes.
             serves: decides which networks it accepts.
             service: returns the id of the pinned service.
-            neighbours: the gateways that compute remote layers.
+            gateways: those that compute remote layers.
             screen: see `HopsServer`.
             release_file: see `OwnRelease`.
         """
@@ -114,8 +114,8 @@ class Host:
         self.faults = faults
         self.traffic = Traffic()
         self._engine: Engine | None = None
-        self._gateways = neighbours
-        kinds = tuple if neighbours is None else neighbours.kinds
+        self._gateways = gateways
+        kinds = tuple if gateways is None else gateways.kinds
         self._limits = limits = Limits(
             swarm.keypair.peer_id, memory_bytes, hosting, state_url, serves, kinds
         )
@@ -259,8 +259,8 @@ class Host:
         self, request: pnode_pb2.RegisterRequest, caller: Caller
     ) -> pnode_pb2.RegisterReply:
         """First contact: passes the caller's member record to gossip, and returns ours."""
-        await self._swarm.introduce(caller.peer_id, request.advert)
-        return pnode_pb2.RegisterReply(advert=self._swarm.member_record())
+        await self._swarm.introduce(caller.peer_id, request.member_record)
+        return pnode_pb2.RegisterReply(member_record=self._swarm.member_record())
 
     async def _describe(
         self, request: pnode_pb2.DescribeRequest, caller: Caller
@@ -272,12 +272,12 @@ class Host:
         held = memory.weights_beside(Use.HOSTED, network_id)
         shared = Weights(
             {key: held[key] for key in request.weights if key in held},
-            request.lendable_bytes if request.HasField("lendable_bytes") else None,
+            request.shareable_bytes if request.HasField("shareable_bytes") else None,
         )
         room_bytes = memory.room_bytes(Use.HOSTED, network_id, shared)
         here = self._hosted.graph_of(network_id), self._serving.graph_of(network_id)
         return pnode_pb2.DescribeReply(
-            advert=self._swarm.member_record(),
+            member_record=self._swarm.member_record(),
             vnodes=self._hosted.rows(""),
             state_url=self._limits.state_url,
             service=self._service(),
@@ -300,9 +300,7 @@ class Host:
         await self._hosted.ask(request, caller.peer_id)
         reply = pnode_pb2.HeartbeatReply()
         with suppress(RefusedError):  # the VNodes are starting, or were just dropped
-            hosted = self._hosted.for_orchestrator(
-                request.network_id, caller.peer_id, request.epoch
-            )
+            hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.term)
             if request.HasField("access"):
                 hosted.net.access_changed(request.access)
             if request.HasField("moved"):
@@ -322,7 +320,7 @@ class Host:
             self._swarm.emit(
                 "refused",
                 network_id=request.network_id,
-                epoch=request.epoch,
+                epoch=request.term,
                 newer=error.epoch,
                 peer=caller.peer_id,
                 reason=str(error),
@@ -347,7 +345,7 @@ class Host:
             vnode=vnode,
             host=me.peer_id,
             addrs=addrs,
-            epoch=net.term,
+            term=net.term,
             claimant=net.claimant,
             role="primary",
             lease_s=lease_s,
@@ -427,7 +425,7 @@ class Host:
 
     async def _save(self, request: vnode_pb2.SaveRequest, caller: Caller) -> vnode_pb2.SaveReply:
         """Stores the states after a decided step, here and on peers."""
-        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
+        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.term)
         if any(vnode not in hosted.vnodes for vnode in request.vnodes):
             raise bad_request("this peer does not host all of the VNodes to save")
         net, vnodes = hosted.net, dict.fromkeys(request.vnodes)
@@ -465,7 +463,7 @@ class Host:
 
     async def _load(self, request: vnode_pb2.LoadRequest, caller: Caller) -> vnode_pb2.LoadReply:
         """Loads the VNodes now instead of at first use, or sets their states after a round."""
-        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
+        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.term)
         net = hosted.net
         if net.graph.rounds:  # loaded only when inference needs them
             if any(vnode not in request.states for vnode in hosted.vnodes):
@@ -484,7 +482,7 @@ class Host:
         self, request: vnode_pb2.CompareRequest, caller: Caller
     ) -> vnode_pb2.CompareReply:
         """Verifies another replica's results by recomputing them."""
-        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
+        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.term)
         if any(part.vnode not in hosted.vnodes for part in request.parts):
             raise bad_request("this peer does not host all of the VNodes to compare")
         with refused_as(FAILED, P2PNetError, prefix="the comparison failed"):

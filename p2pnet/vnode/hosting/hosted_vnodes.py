@@ -80,7 +80,7 @@ class Hosting:
         """Hosts exactly the VNodes in an allocation request, under its claim."""
         await self.ask(request, caller)
         present = self._present.get(request.network_id)
-        if present is None or present.net.term != request.epoch:  # superseded or dropped meanwhile
+        if present is None or present.net.term != request.term:  # superseded or dropped meanwhile
             term = 0 if present is None else present.net.term
             raise RefusedError("a newer claim has replaced this one", code=STALE_TERM, epoch=term)
         return present.net
@@ -150,8 +150,8 @@ class Hosting:
             with suppress(P2PNetError):
                 swarm, home = self._swarm, self._home(network_id, node)
                 found = await find_allocations(swarm, network_id, home, timeout_s=QUICK_LOOKUP_S)
-                if found and found[0].epoch >= no.epoch and found[0].host != swarm.keypair.peer_id:
-                    no.host, no.epoch = found[0].host, found[0].epoch
+                if found and found[0].term >= no.epoch and found[0].host != swarm.keypair.peer_id:
+                    no.host, no.epoch = found[0].host, found[0].term
 
     def state_of(self, network_id: str, vnode: str) -> common_pb2.BlobRef | None:
         """A VNode's initial state; None means that it is initialized from the seed.
@@ -244,7 +244,7 @@ def _rows_of(hosted: TrainingVNodes, me: str) -> list[pnode_pb2.HostedVNode]:
         pnode_pb2.HostedVNode(
             network_id=net.network_id,
             vnode=vnode,
-            epoch=net.term,
+            term=net.term,
             step=hosted.step,
             instantiated=hosted.hosted is not None,
             error=hosted.errors.get(vnode, ""),

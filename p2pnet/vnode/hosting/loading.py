@@ -67,7 +67,7 @@ class HostContext:
     blobs: BlobService
     state_of: StateOf
     memory: Reservations
-    neighbours: Gateways | None = None
+    gateways: Gateways | None = None
     is_cpu_faster: dict[str, bool] = field(default_factory=dict)
 
 
@@ -109,9 +109,9 @@ class LoadedVNodes:
     def elsewhere(self) -> RemoteLayers:
         """Computes the stages whose layers run in other systems."""
         context = self._context
-        assert context.neighbours is not None  # without gateways, such VNodes are not admitted
+        assert context.gateways is not None  # without gateways, such VNodes are not admitted
         remote = REMOTE_LAYERS.load()
-        return remote(self.net.graph, self._hosted.stages, context.compute, context.neighbours)
+        return remote(self.net.graph, self._hosted.stages, context.compute, context.gateways)
 
     async def ready(self) -> StageRunner:
         """Loads the VNodes with their states at first use; raises P2PNetError."""
@@ -322,7 +322,7 @@ class Reporter:
     async def report_held(self, effect: Report, late: Mapping[str, float]) -> None:
         """Reports that the VNodes hold a step's gradients, and how late other replicas were."""
         step, graph = effect.step, self._net.graph
-        held, vnodes = orchestrator_pb2.Held(), self._vnodes
+        held, vnodes = orchestrator_pb2.GradientsHeld(), self._vnodes
         if self._net.assignment.copied:
             # Every replica has the full gradients; the first of each VNode reports the norm.
             assignment, me = self._net.assignment, self._swarm.keypair.peer_id
@@ -331,7 +331,9 @@ class Reporter:
             for host, seconds in late.items():
                 held.late.add(host=host, seconds=seconds)
             for shard, got in effect.shards:
-                held.lanes.add(lane=shard, loss=got.loss, correct=got.correct, samples=got.samples)
+                held.shards.add(
+                    shard=shard, loss=got.loss, correct=got.correct, samples=got.samples
+                )
         elif effect.metrics is not None:
             held.loss = effect.metrics.loss
             held.correct = effect.metrics.correct
@@ -362,7 +364,7 @@ class Reporter:
         for shard, found in results:
             made[result_name(shard)] = pack_result(found.loss, found.correct, found.samples)
         statement = orchestrator_pb2.StepStatement(
-            network_id=net.network_id, epoch=net.term, step=step, repeats=repeats,
+            network_id=net.network_id, term=net.term, step=step, repeats=repeats,
             got=got, made=made, fingerprint=self._compute.fingerprint_of(self._hosted.device),
         )  # fmt: skip
         payload = statement.SerializeToString(deterministic=True)
@@ -379,20 +381,20 @@ class Reporter:
         bad_input: bool = False,
     ) -> None:
         """Reports what blocks a step; `host` is the peer that was unreachable, if any."""
-        trouble = orchestrator_pb2.Trouble(
+        trouble = orchestrator_pb2.HostFailure(
             host=host,
             reason=clip(reason),
             bad_input=bad_input,
             state_lost=self.state_lost,
             repeatable=repeatable,
         )
-        await self._send(orchestrator_pb2.ReportRequest(vnode=vnode, trouble=trouble), step)
+        await self._send(orchestrator_pb2.ReportRequest(vnode=vnode, failure=trouble), step)
 
     async def _send(
         self, report: orchestrator_pb2.ReportRequest, step: int, attempt: int = 0
     ) -> None:
         at = report.id
-        at.network_id, at.epoch = self._net.network_id, self._net.term
+        at.network_id, at.term = self._net.network_id, self._net.term
         at.step, at.attempt = step, attempt
         try:
             await self._swarm.call(self._net.claimant, report, timeout_s=REPORT_TIMEOUT_S)

@@ -40,11 +40,11 @@ class Weights:
 
     Attributes:
         sizes: by `sharing_key`.
-        lendable_bytes: of a frozen model, see `lendable_bytes`; None for a network that trains.
+        shareable_bytes: of a frozen model, see `shareable_bytes`; None for a network that trains.
     """
 
     sizes: Mapping[bytes, int] = field(default_factory=dict)
-    lendable_bytes: int | None = None
+    shareable_bytes: int | None = None
 
 
 NO_WEIGHTS = Weights()
@@ -278,8 +278,8 @@ def _total(table: Mapping[_Key, _Reservation]) -> int:
         own[_region(key)] = max(own.get(_region(key), 0), size_bytes)
     shares = {key: found.weights for key, found in table.items() if found.weights.sizes}
     # Any model lends to any adapter: a loan that ended with a third one would raise the total.
-    adapters = {_region(key) for key, each in shares.items() if each.lendable_bytes is None}
-    lendable = sum(each.lendable_bytes or 0 for each in shares.values())
+    adapters = {_region(key) for key, each in shares.items() if each.shareable_bytes is None}
+    lendable = sum(each.shareable_bytes or 0 for each in shares.values())
     wanted = sum(own[region] for region in adapters)
     return sum(own.values()) + sum(_weights(table.values()).values()) - min(lendable, wanted)
 

@@ -64,7 +64,7 @@ class HostRole(Host, Role, LocalHost):
             directory=node.directory / "hosting",
             serves=node.computes_for,
             service=lambda: str((node.policy_source.describe() or {"id": ""})["id"]),
-            neighbours=roles.find(Gateways),
+            gateways=roles.find(Gateways),
             screen=node.gate.check_hop,
             release_file=node.directory / "release",
         )
@@ -137,8 +137,8 @@ class HostRole(Host, Role, LocalHost):
         step = 0
         if request.point == "forget-locations" and self.faults.enabled:
             self.forget_locations()
-        elif request.point == "lie":
-            self.faults.tell(request.vnode, request.step)
+        elif request.point == "corrupt":
+            self.faults.corrupt(request.vnode, request.step)
         else:
             step = await self.faults.stop_at(request.point, request.vnode, request.step)
         return BreakReply(hit=True, step=step)

@@ -272,7 +272,7 @@ class Tenancy:
         return self._ask_log(call, offer.network_id, offer.manifest, final)
 
     def _renew(self, event: m.Asked, request: HeartbeatRequest, now: float) -> list[m.Effect]:
-        self.check_caller(request.network_id, event.caller, request.epoch)
+        self.check_caller(request.network_id, event.caller, request.term)
         net = self._networks[request.network_id]
         if net.tenant is not None and (
             why := self._limits.serves(request.network_id, net.tenant.manifest.public_key)
@@ -290,10 +290,10 @@ class Tenancy:
         if net is None or net.tenant is None:
             return [m.Reply(ask)]
         if caller == net.position.claimant:
-            if request.epoch < net.position.term:  # for an older allocation
+            if request.term < net.position.term:  # for an older allocation
                 return [m.Reply(ask)]
             return [*self._end(net, tuple(request.vnodes)), m.Reply(ask)]
-        if request.epoch < net.position.term:
+        if request.term < net.position.term:
             raise net.log.stale()
         return self._ask_log(call, request.network_id, net.tenant.manifest, final)
 
@@ -307,7 +307,7 @@ class Tenancy:
             return [m.Reply(ask)]  # if not hosted, only a fresh read reveals newer claims
         with refused_as(NOT_GRANTED, RemoteError):
             shown = claim_in(event.claim, event.network_id, caller)
-        if net is not None and not is_newest and shown.epoch <= net.position.term:
+        if net is not None and not is_newest and shown.term <= net.position.term:
             raise net.log.stale()
         return self._ask_log(call, event.network_id, shown.manifest, final)
 
@@ -321,7 +321,7 @@ class Tenancy:
             assert net is not None
             if call.claim is None:
                 raise net.log.stale()
-            raise net.log.unknown(parse_entry(call.claim).claim.epoch)
+            raise net.log.unknown(parse_entry(call.claim).claim.term)
         is_read = net is not None and net.log.is_read
         if (net is not None and net.log.is_full) or (not is_read and self._reads() >= READS_MAX):
             return [busy(call, "this peer is reading too many logs")]

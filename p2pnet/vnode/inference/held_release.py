@@ -82,7 +82,7 @@ class HeldRelease:
                     await self._swarm.get_blob(
                         record.author, digest, timeout_s=SHARD_TIMEOUT_S, dataset_id=dataset_id
                     )
-                    for digest in dataset.about.parts
+                    for digest in dataset.about.shards
                 ]
                 return HeldReleaseReply(tokenizer=dataset.signed, shards=shards)
             except P2PNetError as error:

@@ -95,7 +95,9 @@ class _Pass:
 
 
 # The request fields that apply to a single hop.
-_ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "writing")
+_ONE_HOP = (
+    "term", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "generation",
+)  # fmt: skip
 
 
 @dataclass(eq=False)
@@ -208,10 +210,10 @@ class Inference:
         common.CopyFrom(request)
         for field in _ONE_HOP:
             common.ClearField(field)
-        choice = TopLogits(request.best, request.likeliest, tuple(request.next))
+        choice = TopLogits(request.top_k, request.top_logprobs, tuple(request.next))
         alone = len(tensor) > 1 or not request.together or request.hidden or request.targets
         whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
-        generates = whole and request.HasField("writing")
+        generates = whole and request.HasField("generation")
         generated = None
         if generates:
             with refused_as(BAD_REQUEST, UsageError):
@@ -401,7 +403,7 @@ class Inference:
                 hops[where].also.add(vnode=edge.consumer, slot=edge.slot)
                 continue
             hop = hops[where] = vnode_pb2.ForwardRequest(
-                epoch=net.term, vnode=edge.consumer, source=edge.node, slot=edge.slot
+                term=net.term, vnode=edge.consumer, source=edge.node, slot=edge.slot
             )
             hop.MergeFrom(done.common)
         for hop in hops.values():
@@ -412,7 +414,7 @@ class Inference:
         graph = done.net.graph
         hop = vnode_pb2.ForwardRequest(
             network_id=done.net.network_id,
-            epoch=done.net.term,
+            term=done.net.term,
             request_id=done.common.request_id,
             vnode=graph.output,
             failed=clip(failure.reason),

@@ -74,7 +74,7 @@ def wanted(graph: CompiledGraph, stage: Stage) -> tuple[str, ...]:
 
 def _can_score(graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int) -> bool:
     """Whether a request is one sequence's chunk with a valid target for each token."""
-    wants_more = request.last or request.hidden or request.HasField("writing")
+    wants_more = request.last or request.hidden or request.HasField("generation")
     if wants_more or not graph.hidden or tokens != len(request.targets):
         return False
     vocabulary = graph.tensor(graph.output).shape[-1]

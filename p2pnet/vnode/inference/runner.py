@@ -24,7 +24,7 @@ from p2pnet.vnode.stage_plan import Operation
 from p2pnet.vnode.state import to_array, to_tensor
 
 if TYPE_CHECKING:
-    from p2pnet.graph.compiled import GraphPart
+    from p2pnet.graph.compiled import Subgraph
     from p2pnet.vnode.training.component import Component
 
 
@@ -74,7 +74,7 @@ class InferenceRunner(NodeEvaluator):
         output = self._components[op.vnode].infer_arrays(op.entry, *inputs)
         return array_as_received(op, output) if op.codec else output
 
-    def do_part(self, part: GraphPart, inputs: Sequence[Array]) -> list[Array]:
+    def do_part(self, part: Subgraph, inputs: Sequence[Array]) -> list[Array]:
         """Runs a subgraph for inference; raises the same errors as `do_infer`."""
         given = dict(zip(part.inputs, inputs, strict=True))
         outside = {
@@ -86,7 +86,7 @@ class InferenceRunner(NodeEvaluator):
         return self.do_infer(part.nodes, outside, part.outputs)
 
     def do_part_backward(
-        self, part: GraphPart, inputs: Sequence[Array], gradients: Sequence[Array]
+        self, part: Subgraph, inputs: Sequence[Array], gradients: Sequence[Array]
     ) -> list[Array]:
         """Computes the gradients of a subgraph's float inputs from those of its outputs.
 

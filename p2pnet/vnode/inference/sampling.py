@@ -105,19 +105,19 @@ class Sampler:
         twin._counts, twin._seen = dict(self._counts), set(self._seen)
         return twin
 
-    def to_proto(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Writing:
+    def to_proto(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Generation:
         """Serializes the state, except bias and grammar, for a host to sample `tokens` tokens."""
         params, state = self._sampling, self._bit_generator.state["state"]
-        return vnode_pb2.Writing(
-            tokens=tokens, ends=ends, temperature=params.temperature,
+        return vnode_pb2.Generation(
+            tokens=tokens, stop_tokens=ends, temperature=params.temperature,
             top_k=min(params.top_k, 2**31), top_p=params.top_p, presence=params.presence,
             frequency=params.frequency, repetition=params.repetition,
-            luck=state["state"].to_bytes(_RNG_BYTES) + state["inc"].to_bytes(_RNG_BYTES),
-            seen=self._seen, times=self._counts,
+            rng_state=state["state"].to_bytes(_RNG_BYTES) + state["inc"].to_bytes(_RNG_BYTES),
+            seen=self._seen, token_counts=self._counts,
         )  # fmt: skip
 
     @staticmethod
-    def from_proto(proto: vnode_pb2.Writing, vocab_size: int) -> Sampler:
+    def from_proto(proto: vnode_pb2.Generation, vocab_size: int) -> Sampler:
         """Restores a sampler from `to_proto`; raises UsageError."""
         sampling = Sampling(
             tokens=proto.tokens, temperature=proto.temperature, top_k=proto.top_k,
@@ -125,19 +125,21 @@ class Sampler:
             repetition=proto.repetition,
         )  # fmt: skip
         sampling.check()
-        if len(proto.luck) != 2 * _RNG_BYTES or not proto.luck[-1] % 2:
+        if len(proto.rng_state) != 2 * _RNG_BYTES or not proto.rng_state[-1] % 2:
             raise UsageError("the sampler's random state is not a PCG64 state")
-        if max(map(len, (proto.ends, proto.seen))) > vocab_size or any(
-            token >= vocab_size for token in proto.times
+        if max(map(len, (proto.stop_tokens, proto.seen))) > vocab_size or any(
+            token >= vocab_size for token in proto.token_counts
         ):
             raise UsageError(
                 f"the sampler's state has tokens beyond the {vocab_size} of this model"
             )
         sampler = Sampler(sampling, proto.seen)
-        state, inc = map(int.from_bytes, (proto.luck[:_RNG_BYTES], proto.luck[_RNG_BYTES:]))
+        state, inc = map(
+            int.from_bytes, (proto.rng_state[:_RNG_BYTES], proto.rng_state[_RNG_BYTES:])
+        )
         generator = sampler._bit_generator
         generator.state = {**generator.state, "state": {"state": state, "inc": inc}}
-        sampler._counts = dict(proto.times)
+        sampler._counts = dict(proto.token_counts)
         return sampler
 
     def choose(self, logits: Array) -> int:

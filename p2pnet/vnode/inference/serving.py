@@ -158,7 +158,7 @@ class Serving:
         if not (request.lease_s or until):
             self.end_lease(network_id, caller)
             return pnode_pb2.ServeReply()
-        log = self._logs.open(network_id, request.manifest, request.keepers)
+        log = self._logs.open(network_id, request.manifest, request.log_replicas)
         until = until or loop_time() + min(request.lease_s, SERVING_LEASE_S_MAX)
         if not self._leases.renew(network_id, caller, until):
             self._logs.evict(self._served.__contains__)
@@ -277,7 +277,7 @@ class Serving:
         commit, genesis = history.commit, history.genesis
         if genesis is None:
             raise UnreachableError("the network has not been placed yet")
-        newest = (commit.epoch, commit.step) if commit else (0, 0)
+        newest = (commit.term, commit.step) if commit else (0, 0)
         if served.running is not None and served.commit == newest:
             served.running.net.access_changed(history.access)
             return

@@ -16,20 +16,20 @@ class TopLogits:
     """Which logits a caller needs. The others are masked, and compress to almost nothing.
 
     Attributes:
-        best: the top k logits; 0: all.
-        likeliest: the top k, as logprobs.
+        top_k: the top k logits; 0: all.
+        top_logprobs: the top k, as logprobs.
         next: for each position, one more token to include: the text's actual next token.
     """
 
-    best: int = 0
-    likeliest: int = 0
+    top_k: int = 0
+    top_logprobs: int = 0
     next: tuple[int, ...] = ()
 
     def of(self, values: Array) -> Array:
         """Masks an output of shape [samples, tokens, values] or [samples, values]."""
-        if self.likeliest:
+        if self.top_logprobs:
             values = log_softmax(values)
-        count = self.likeliest or self.best
+        count = self.top_logprobs or self.top_k
         if not 0 < count < values.shape[-1]:
             return values
         rows = values.reshape(-1, values.shape[-1])

@@ -89,7 +89,7 @@ class AllReduceShell:
         self, request: vnode_pb2.FollowRequest, payload: Buffer | None, caller: str
     ) -> None:
         """Handles a sum from another replica. Raises MalformedError."""
-        span = request.first_lane, request.end_lane
+        span = request.first_shard, request.end_shard
         if span != (0, self._net.graph.lanes):
             self._arrived_at.setdefault(request.id.step, {})[caller] = self._now()
         step, vnode, part = request.id.step, request.vnode, request.part
@@ -129,13 +129,13 @@ class AllReduceShell:
         net, (decided, norms) = self._net, self._decision()
         request = vnode_pb2.FollowRequest(
             id=vnode_pb2.StepId(
-                network_id=net.network_id, epoch=net.term, step=send.step, attempt=self._repeats
+                network_id=net.network_id, term=net.term, step=send.step, attempt=self._repeats
             ),
             vnode=send.vnode,
             decided_step=decided,
             norms=norms,
-            first_lane=send.span[0],
-            end_lane=send.span[1],
+            first_shard=send.span[0],
+            end_shard=send.span[1],
             part=send.part,
         )
         try:

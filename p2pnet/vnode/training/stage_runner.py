@@ -63,7 +63,7 @@ from p2pnet.vnode.training.step_events import Metrics
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pnet.graph.compiled import GraphPart
+    from p2pnet.graph.compiled import Subgraph
     from p2pnet.vnode.training.component import Component
 
 NO_GRADIENTS: Array = np.empty(0, np.float32)  # stands in for the gradients of an idle VNode
@@ -541,7 +541,7 @@ class StageRunner(InferenceRunner):
     # Subgraphs that are trained alone
 
     def do_parts(
-        self, step: int, parts: Sequence[tuple[GraphPart, Sequence[Array]]]
+        self, step: int, parts: Sequence[tuple[Subgraph, Sequence[Array]]]
     ) -> dict[str, list[Array]]:
         """Trains single subgraphs, in a step in which all other VNodes are idle.
 
@@ -561,7 +561,7 @@ class StageRunner(InferenceRunner):
         return found
 
     def _train_part(
-        self, part: GraphPart, tensors: Sequence[Array], step: int, index: int
+        self, part: Subgraph, tensors: Sequence[Array], step: int, index: int
     ) -> list[Array]:
         if part.name not in self._subgraph_plans:
             self._subgraph_plans[part.name] = self._made.of_part(part)

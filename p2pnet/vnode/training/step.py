@@ -125,7 +125,7 @@ class StepCore:
                 if event.number == self._assignment_number:
                     self._gathered[event.step] = None
                 return [*self._reports(), *self._advance()]
-            case m.LanesMoved():
+            case m.ShardsMoved():
                 return self._shards_moved(event)
             case m.PartsDone():
                 return self._parts_done(event)
@@ -382,7 +382,7 @@ class StepCore:
             return False
         return all(state.backwarded >= step * self._pipeline.stride for state in self._pipeline)
 
-    def _shards_moved(self, event: m.LanesMoved) -> Sequence[m.Effect]:
+    def _shards_moved(self, event: m.ShardsMoved) -> Sequence[m.Effect]:
         """Restarts shards that this host takes over, or whose results other hosts need again."""
         before = event.from_step - 1
         if before < self.applied_step or self.failed:

@@ -87,7 +87,7 @@ class Arrival:
     decided_step: int
     batch_samples: int = 1  # in all micro-batches together
     norms: tuple[float, ...] = ()
-    attempt: int = 0  # see `LanesMoved`
+    attempt: int = 0  # see `ShardsMoved`
     micro_batches: int = 0  # of the step, if that varies
 
 
@@ -130,7 +130,7 @@ class SaveRequested(Decided):
 
 
 @dataclass(frozen=True, slots=True)
-class LanesMoved:
+class ShardsMoved:
     """Some shards move to other replicas from `from_step` on, which is not decided yet.
 
     `number` counts such changes. `shards` maps each restarted shard to the `attempt` that its
@@ -208,7 +208,7 @@ class ComputeFailed:
 
 
 Event = (
-    Arrival | PartsArrived | Decided | LanesMoved
+    Arrival | PartsArrived | Decided | ShardsMoved
     | ForwardDone | Sent | BackwardDone | AllReduceDone | PartsDone | ApplyDone | ComputeFailed
 )  # fmt: skip
 
@@ -335,7 +335,7 @@ def headers_of(request: vnode_pb2.TrainRequest) -> list[Arrival]:
         raise MalformedError("a training message has no valid direction")
     return [
         kind(
-            step.epoch, step.step, step.micro_batch, *place, None, request.tensor_digest,
+            step.term, step.step, step.micro_batch, *place, None, request.tensor_digest,
             request.decided_step, request.batch_samples, norms, step.attempt, request.micro_batches,
         )
         for place in places
@@ -399,7 +399,7 @@ def request_of(network_id: str, events: Sequence[Arrival]) -> vnode_pb2.TrainReq
     return vnode_pb2.TrainRequest(
         id=vnode_pb2.StepId(
             network_id=network_id,
-            epoch=first.term,
+            term=first.term,
             step=first.step,
             micro_batch=first.micro_batch,
             attempt=first.attempt,

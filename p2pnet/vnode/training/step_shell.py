@@ -314,7 +314,7 @@ class TrainingVNodes(LoadedVNodes):
         if request.id.attempt == repeats:
             self._all_reduce.arrived(request, payload, caller)
 
-    def shards_moved(self, moved: pnode_pb2.LanesMoved) -> None:
+    def shards_moved(self, moved: pnode_pb2.ShardsMoved) -> None:
         """Handles the reassignment of some shards to other replicas.
 
         Raises:
@@ -332,7 +332,7 @@ class TrainingVNodes(LoadedVNodes):
             for shard, attempt in enumerate(after.attempts)
             if attempt != before.attempts[shard]
         }
-        self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, shards))
+        self.feed(m.ShardsMoved(moved.number, moved.from_step, self._hosted.stages, shards))
         self._input_grads.set_stages([self._hosted.stages[index] for index in self._stages_in(0)])
         self._all_reduce.assignment_changed()
         self._progressed()

@@ -240,9 +240,9 @@ class Club:
     def began(self, worker: Worker, takes_s: float) -> None:
         self.on_loop(worker, takes_s)
 
-    def finished(self, worker: Worker, unit: pnode_pb2.Unit) -> None:
-        self.counts["replays"] += bool(unit.trainer)
-        self.counts["samples"] += 0 if unit.trainer else samples_of(unit)
+    def finished(self, worker: Worker, report: pnode_pb2.UpdateReport) -> None:
+        self.counts["replays"] += bool(report.trainer)
+        self.counts["samples"] += 0 if report.trainer else samples_of(report)
 
     # The controller's shell
 
@@ -304,8 +304,8 @@ class Club:
         """The reply of a host that accepts everything."""
         vnodes = _graph().vnodes()
         match request:
-            case pnode_pb2.AllocateRequest(network_id=network_id, epoch=term):
-                given = {"network_id": network_id, "host": host, "epoch": term}
+            case pnode_pb2.AllocateRequest(network_id=network_id, term=term):
+                given = {"network_id": network_id, "host": host, "term": term}
                 bodies = (records_pb2.Allocation(vnode=each, **given) for each in vnodes)
                 sign = self.workers[host].key.sign
                 signed = [sign(ACCEPTANCE, body.SerializeToString()) for body in bodies]

@@ -21,7 +21,14 @@ from p2pnet.rounds import rounds
 from p2pnet.rounds.algorithm.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.testing.environment.scheduler import Scheduler
 from p2pnet.v1.common_pb2 import BlobRef
-from p2pnet.v1.pnode_pb2 import Inspected, Inspection, RoundReply, RoundRequest, RoundStart, Unit
+from p2pnet.v1.pnode_pb2 import (
+    Inspected,
+    Inspection,
+    RoundReply,
+    RoundRequest,
+    RoundStart,
+    UpdateReport,
+)
 
 # The third has no fused multiply-add, so even its optimizer steps round differently.
 CPUS = "aaaaaaa000000001", "aaaaaaa000000002", "bbbbbbb000000003"
@@ -53,7 +60,7 @@ class Surroundings(Protocol):
 
     def began(self, worker: Worker, takes_s: float) -> None: ...
 
-    def finished(self, worker: Worker, unit: Unit) -> None: ...
+    def finished(self, worker: Worker, report: UpdateReport) -> None: ...
 
 
 @dataclass(eq=False)
@@ -68,7 +75,7 @@ class _Work:
 class _Loop(_Work):
     """An inner loop of `steps` steps, which `task` describes."""
 
-    task: Unit = field(default_factory=Unit)
+    task: UpdateReport = field(default_factory=UpdateReport)
     assignment: Assignment = field(default_factory=lambda: Assignment(1, 1))
     steps: int = 0
     began: float = math.inf
@@ -130,7 +137,7 @@ class Worker:
         elif request.challenge:
             witness = self._around.workers[self._around.trusted[0]].key
             sighting = sign_observed_address(witness, self.peer_id, "127.0.0.1", request.challenge)
-            self._around.answer(m.HostReplied(call, RoundReply(sighting=sighting)))
+            self._around.answer(m.HostReplied(call, RoundReply(observed_address=sighting)))
         else:
             self._poll = call
             self._advance(request)
@@ -144,7 +151,7 @@ class Worker:
     def _advance(self, request: RoundRequest) -> None:
         """Starts the requested work, and cancels other work."""
         self._timed("load", request.job, LOAD_S, RoundReply)
-        starts, base = {each.base: each for each in request.starts}, request.base
+        starts, base = {each.digest: each for each in request.starts}, request.base
         if base in starts and not request.publish:
             is_behind = self._held not in starts
             takes_s = 0.0 if self._held == base else WEIGHTS_S if is_behind else DELTA_S
@@ -155,7 +162,7 @@ class Worker:
         self._loop("replay", replay and (replay, request.stability_test), replay)
         own = assignment_in(request)
         self._loop("train", own and (base, own), own and _task(base, own))
-        outer = (request.new_step, list(request.units)) if request.over else None
+        outer = (request.new_step, list(request.reports)) if request.over else None
         wanted = base if request.publish else outer
         self._timed("aggregate", wanted, OUTER_STEP_S, lambda: self._aggregate(request))
         copy = request.commit or None
@@ -189,7 +196,9 @@ class Worker:
         if (poll := self._poll) is None:
             return
         self._poll = None
-        reply = RoundReply(fingerprint=self.cpu, software=self.software.name, has_base=self._held)
+        reply = RoundReply(
+            fingerprint=self.cpu, software=self.software.name, loaded_start=self._held
+        )
         reply.ready = self._work["load"].result is not None
         if isinstance(own := self._work.get("train"), _Loop) and own.began < self._world.now:
             reply.seconds = self._world.now - own.began
@@ -206,7 +215,7 @@ class Worker:
 
     # Inner loops, one at a time
 
-    def _loop(self, kind: str, key: object, task: Unit | None) -> None:
+    def _loop(self, kind: str, key: object, task: UpdateReport | None) -> None:
         if self._is_new(kind, key) and task is not None:
             self._work[kind] = _Loop(key, None, task, assignment_of(task), task.steps)
 
@@ -223,7 +232,7 @@ class Worker:
         if self._work["load"] in waiting:
             return
         if (fetch := self._work.get("fetch")) in waiting and not (
-            self._held and loop.task.base != fetch.key
+            self._held and loop.task.start_digest != fetch.key
         ):
             return
         self._running, loop.began = loop, self._world.now
@@ -245,20 +254,29 @@ class Worker:
             return
         task, self._running = loop.task, None
         author = task.trainer or self.peer_id
-        given = task.base, author, loop.assignment, loop.steps, self.software.rules, self.error()
+        given = (
+            task.start_digest,
+            author,
+            loop.assignment,
+            loop.steps,
+            self.software.rules,
+            self.error(),
+        )
         value = sha256(repr(given).encode())[:_VALUE]
         digest = value + sha256(f"{self.cpu}{self.software.name}".encode())[_VALUE:]
-        unit = Unit(network_id=self._around.log.network_id, loss=1.0, fingerprint=self.cpu)
-        unit.MergeFrom(task)
-        unit.steps, unit.update.digest = loop.steps, digest
-        unit.answers = loop.assignment.samples_in(loop.steps)
-        unit.software = self.software.name
-        signed = self.key.sign(keys.ROUND_UPDATE, unit.SerializeToString(deterministic=True))
-        loop.result = RoundReply(repeated=signed) if task.trainer else RoundReply(unit=signed)
+        report = UpdateReport(
+            network_id=self._around.log.network_id, loss=1.0, fingerprint=self.cpu
+        )
+        report.MergeFrom(task)
+        report.steps, report.update.digest = loop.steps, digest
+        report.answers = loop.assignment.samples_in(loop.steps)
+        report.software = self.software.name
+        signed = self.key.sign(keys.ROUND_UPDATE, report.SerializeToString(deterministic=True))
+        loop.result = RoundReply(repeated=signed) if task.trainer else RoundReply(report=signed)
         if task.trainer and (first := loop.key[1]).payload:  # a test of stability
-            is_stable = _is_near(unit, Unit.FromString(first.payload))
+            is_stable = _is_near(report, UpdateReport.FromString(first.payload))
             loop.result = RoundReply(repeated=first, unstable=not is_stable)
-        self._around.finished(self, unit)
+        self._around.finished(self, report)
         self._reply()
         self._compute_next()
 
@@ -268,7 +286,7 @@ class Worker:
         """Inspections end on a grid, so that several share a reply."""
         before, self._inspections = self._inspections, {}
         for asked in request.inspect:
-            key = asked.unit.signature + asked.reference.signature
+            key = asked.report.signature + asked.reference.signature
             self._inspections[key] = before.get(key) or _Work(asked)
         if self._inspections.keys() - before.keys():
             new = [work for key, work in self._inspections.items() if key not in before]
@@ -278,10 +296,12 @@ class Worker:
         for work in ended:
             asked = work.key
             assert isinstance(asked, Inspection)
-            unit, reference = (Unit.FromString(e.payload) for e in (asked.unit, asked.reference))
-            holder = self._around.workers[keys.peer_id_of(asked.unit.public_key)]
-            is_held = holder.is_on or (asked.HasField("reference") and not unit.trainer)
-            found = Inspected(held=is_held, near=is_held and _is_near(unit, reference))
+            report, reference = (
+                UpdateReport.FromString(e.payload) for e in (asked.report, asked.reference)
+            )
+            holder = self._around.workers[keys.peer_id_of(asked.report.public_key)]
+            is_held = holder.is_on or (asked.HasField("reference") and not report.trainer)
+            found = Inspected(held=is_held, near=is_held and _is_near(report, reference))
             work.result = RoundReply(inspected=[found])
         self._world.after(0.0, self._reply_if_inspected)
 
@@ -292,20 +312,20 @@ class Worker:
     def _aggregate(self, request: RoundRequest) -> RoundReply:
         log, weights = self._around.log, [BlobRef(digest=bytes(32))]
         if request.publish:
-            start = RoundStart(step=request.after_step, base=request.base, weights=weights)
+            start = RoundStart(step=request.after_step, digest=request.base, weights=weights)
         else:
-            digest = sha256(b"".join(each.signature for each in request.units))
+            digest = sha256(b"".join(each.signature for each in request.reports))
             states = stored(log.states, digest, self._around.trusted)
             start = RoundStart(
                 step=request.new_step,
-                base=rounds.base_of(request.new_step, states, rounds.job_statements(log)),
-                previous=Unit.FromString(request.units[0].payload).base,
+                digest=rounds.start_digest_of(request.new_step, states, rounds.job_statements(log)),
+                previous=UpdateReport.FromString(request.reports[0].payload).start_digest,
                 weights=weights,
             )
-            listed = {each.base for each in request.starts}
+            listed = {each.digest for each in request.starts}
             self._made = {base: self._made[base] for base in self._made if base in listed}
-            self._made[start.base] = states
-        self._held = start.base
+            self._made[start.digest] = states
+        self._held = start.digest
         return RoundReply(start=start)
 
 
@@ -315,9 +335,11 @@ def stored(vnodes: Any, digest: bytes, holders: tuple[str, ...]) -> dict[str, Bl
     return {each: BlobRef(digest=digest, size_bytes=size_bytes, holders=holders) for each in vnodes}
 
 
-def _task(base: bytes, own: Assignment) -> Unit:
-    return Unit(base=base, steps=own.steps, samples=own.samples, assignment=own.to_proto())
+def _task(base: bytes, own: Assignment) -> UpdateReport:
+    return UpdateReport(
+        start_digest=base, steps=own.steps, samples=own.samples, assignment=own.to_proto()
+    )
 
 
-def _is_near(unit: Unit, reference: Unit) -> bool:
-    return unit.update.digest[:_VALUE] == reference.update.digest[:_VALUE]
+def _is_near(report: UpdateReport, reference: UpdateReport) -> bool:
+    return report.update.digest[:_VALUE] == reference.update.digest[:_VALUE]

@@ -39,7 +39,7 @@ def _manifest(
     body = records_pb2.Manifest(
         owner=owner.public_key, name=name, spec_digest=bytes(32),
         any_orchestrator=not orchestrators, orchestrators=orchestrators,
-        keepers=log_replicas, state_url=state_url,
+        log_replicas=log_replicas, state_url=state_url,
     )  # fmt: skip
     if claims_max:
         body.limits.claims_max = claims_max
@@ -89,11 +89,11 @@ def make(
     record = records_pb2.Record(
         key=key_of(vnode) if key is None else key,
         kind=kind,  # type: ignore[arg-type]
-        epoch=term,
+        term=term,
         sequence=sequence,
         ttl_s=ttl_s,
         issued_at_ms=issued_at_ms,
-        body=accepted(vnode, epoch=term) if body is None else body,
+        body=accepted(vnode, term=term) if body is None else body,
     )
     return author.sign(domain, record.SerializeToString(deterministic=True) + more)
 
@@ -109,7 +109,7 @@ def accepted(
     """A host's countersignature that is valid unless overridden."""
     allocation = records_pb2.Allocation(
         network_id=NETWORK_ID, vnode=vnode, host=HOST.peer_id, addrs=["/ip4/192.0.2.1/tcp/4001"],
-        epoch=1, claimant=CLAIMANT.peer_id, role="primary", lease_s=30, manifest=GRANT,
+        term=1, claimant=CLAIMANT.peer_id, role="primary", lease_s=30, manifest=GRANT,
     )  # fmt: skip
     for name, value in fields.items():
         if isinstance(value, common_pb2.Signed):
@@ -123,7 +123,7 @@ def accepted(
 def network_body(manifest: common_pb2.Signed, **fields: object) -> bytes:
     """The body of a network record."""
     body = records_pb2.NetworkRecord(
-        network_id=network_id_of(manifest), name="net", manifest=manifest, epoch=1,
+        network_id=network_id_of(manifest), name="net", manifest=manifest, term=1,
         orchestrator=CLAIMANT.peer_id, vnodes=["fc1"], state_url="peers:",
     )  # fmt: skip
     for name, value in fields.items():
@@ -204,7 +204,7 @@ def acceptance_for_another_vnode(rng: random.Random) -> tuple[str, common_pb2.Si
 
 def acceptance_for_another_term(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode, term = _vnode(rng), rng.randrange(2, 99)
-    return vnode, make(vnode, term=term, body=accepted(vnode, epoch=term - 1))
+    return vnode, make(vnode, term=term, body=accepted(vnode, term=term - 1))
 
 
 def acceptance_to_another_claimant(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -250,7 +250,7 @@ def _under(
 ) -> tuple[str, common_pb2.Signed]:
     network_id, vnode = network_id_of(grant), _vnode(rng)
     key = vnode_key(network_id, vnode)
-    body = accepted(vnode, manifest=grant, network_id=network_id, epoch=term)
+    body = accepted(vnode, manifest=grant, network_id=network_id, term=term)
     return key.hex(), make(vnode, key=key, body=body, term=term)
 
 
@@ -330,7 +330,7 @@ def replayed_claim_of_another(rng: random.Random) -> tuple[str, common_pb2.Signe
 
 def _by_another(vnode: str, rng: random.Random) -> common_pb2.Signed:
     author, term = keypair(rng.randrange(10, 20)), rng.randrange(1, NEWEST[0])
-    body = accepted(vnode, epoch=term, claimant=author.peer_id)
+    body = accepted(vnode, term=term, claimant=author.peer_id)
     sequence = rng.randrange(1 << 60)
     return make(vnode, term=term, sequence=sequence, body=body, author=author)
 

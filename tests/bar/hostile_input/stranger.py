@@ -67,7 +67,7 @@ GET = kad_pb2.KadMessage(type=kad_pb2.KadMessage.GET_VALUE, key=KEY)
 HELLO_MEMBERS = gossip_pb2.GossipMessage(
     kind=gossip_pb2.GossipMessage.KIND_SYNC,
     versions=common_pb2.VersionRange(min=2, max=2),
-    adverts=[common_pb2.Signed(payload=b"nobody", signature=bytes(64))],
+    member_records=[common_pb2.Signed(payload=b"nobody", signature=bytes(64))],
 )
 MESSAGES = {
     KAD: [FIND.SerializeToString(), GET.SerializeToString()],
@@ -75,11 +75,11 @@ MESSAGES = {
     GOSSIP: [HELLO_MEMBERS.SerializeToString()],
     PUSH: [b"\x2a\x0aipfs/0.1.0\x32\x06p2pnet\x1a\x07/echo/1"],
 }
-HEARTBEAT = pnode_pb2.HeartbeatRequest(network_id="ab" * 16, epoch=3).SerializeToString()
+HEARTBEAT = pnode_pb2.HeartbeatRequest(network_id="ab" * 16, term=3).SerializeToString()
 METHODS = (
     *("PNode/Describe", "PNode/Heartbeat", "PNode/Allocate", "PNode/Drop", "PNode/Ready"),
     *("VNode/Health", "VNode/Save", "VNode/Load", "Blob/Retain"),
-    *("Keeper/Prepare", "Keeper/Accept", "Keeper/Learn", "Keeper/ReadLog"),
+    *("LogReplica/Prepare", "LogReplica/Accept", "LogReplica/Learn", "LogReplica/ReadLog"),
     *("Orchestrator/Status", "Orchestrator/Report", "Orchestrator/Commit", "Orchestrator/Lease"),
 )
 REFUSED = (common_pb2.REFUSAL_CODE_TOO_LARGE, common_pb2.REFUSAL_CODE_BAD_REQUEST)
@@ -313,7 +313,7 @@ class Stranger:
                     id=1,
                     forward=vnode_pb2.ForwardRequest(
                         network_id=self.network_id,
-                        epoch=1,
+                        term=1,
                         request_id=KEY[:16],
                         vnode="fc1",
                         source="x",

@@ -140,7 +140,7 @@ async def differing(
             }
             request = vnode_pb2.CompareRequest(
                 step=step.number,
-                parts=[vnode_pb2.ComparedPart(vnode=vnode, lanes=[0])],
+                parts=[vnode_pb2.ComparedPart(vnode=vnode, shards=[0])],
                 stated={
                     name: digest_of(tensor)[:SHORT_DIGEST_BYTES] for name, tensor in tensors.items()
                 }

@@ -102,7 +102,7 @@ async def test_forged_allocation_gets_nothing(tmp_path: Path, client: Any) -> No
 async def test_redirect_to_a_stranger_is_not_followed(tmp_path: Path) -> None:
     async with a_club(tmp_path) as club:
         network = await club.submit("model", 3)
-        moved = Refusal(code=STALE_TERM, detail="moved", epoch=9, host=club.swarm["x"].peer_id)
+        moved = Refusal(code=STALE_TERM, detail="moved", term=9, host=club.swarm["x"].peer_id)
         club.swarm["a"].answer_hop = lambda *_: (vnode_pb2.HopReply(refusal=moved), None)
         with pytest.raises(TransientError, match="neither a trusted node"):
             await router_of(club.governor, network).try_once({"x": X})

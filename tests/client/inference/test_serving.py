@@ -21,7 +21,7 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.serving import SERVING_LEASE_S, choose
 from p2pnet.errors import UsageError
 from p2pnet.graph.memory import host_bytes
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 from p2pnet.vnode.inference.serving import LESSEES_MAX, SERVED_MAX, Leases
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -177,14 +177,14 @@ def test_numbers_of_networks_and_callers_are_bounded() -> None:
 
 
 def test_all_callers_choose_the_same_peers() -> None:
-    idle = [Advert(peer_id=f"p{n}") for n in range(6)]
+    idle = [MemberRecord(peer_id=f"p{n}") for n in range(6)]
     two = choose("n", idle, 2, ())
     assert choose("n", idle[::-1], 2, ()) == two
     assert choose("n", idle, 2, (two[0],))[0] == two[1]
-    busy = Advert(peer_id="busy", capabilities={"vnodes": 1})
+    busy = MemberRecord(peer_id="busy", capabilities={"vnodes": 1})
     assert "busy" not in choose("n", [*idle, busy], 0, ())
     assert choose("n", [*idle, busy], 7, ())[-1] == "busy"
-    serves = Advert(peer_id="q", capabilities={"serving": ["n"]})
+    serves = MemberRecord(peer_id="q", capabilities={"serving": ["n"]})
     assert choose("n", [*idle, serves], 1, ()) == ["q"]
 
 

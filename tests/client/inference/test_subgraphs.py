@@ -121,7 +121,7 @@ async def test_group_is_called_with_one_request(tmp_path: Path) -> None:
         y.backward(torch.ones_like(y))
         before = len(swarm.sent_calls)
         found = await calls.forward("ffn", [x.detach().numpy()])
-        assert sum(call.method == "VNode/Part" for call in swarm.sent_calls[before:]) == 1
+        assert sum(call.method == "VNode/Subgraph" for call in swarm.sent_calls[before:]) == 1
         np.testing.assert_allclose(found[0], y.detach().numpy(), rtol=1e-6, atol=1e-6)
         back = await calls.backward("ffn", [x.detach().numpy()], [np.ones((5, 6), np.float32)])
         assert x.grad is not None
@@ -207,7 +207,7 @@ async def test_invalid_tensors_are_rejected_before_sending(tmp_path: Path) -> No
                 await calls.forward("fc1", inputs)
         with pytest.raises(UsageError, match="no part 'fc9'"):
             await calls.forward("fc9", [some(2, 6)])
-        assert not [call for call in swarm.sent_calls[before:] if call.method == "VNode/Part"]
+        assert not [call for call in swarm.sent_calls[before:] if call.method == "VNode/Subgraph"]
 
 
 async def test_host_refuses_malformed_requests(tmp_path: Path) -> None:
@@ -218,12 +218,12 @@ async def test_host_refuses_malformed_requests(tmp_path: Path) -> None:
         calls = SubgraphCalls(session, info, graph)
         await calls.forward("fc1", [some(2, 6)])
         good = next(
-            call.request for call in reversed(swarm.sent_calls) if call.method == "VNode/Part"
+            call.request for call in reversed(swarm.sent_calls) if call.method == "VNode/Subgraph"
         )
         host = swarm["a"].peer_id
 
         async def asked(payload: bytes, **changes: Any) -> str:
-            request = vnode_pb2.PartRequest()
+            request = vnode_pb2.SubgraphRequest()
             request.CopyFrom(good)
             for name, value in changes.items():
                 if name == "tensors":
@@ -263,12 +263,12 @@ async def test_host_refuses_invalid_subgraph_training(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (swarm, network):
         x, gradient = some(2, 6), some(2, 8)
         await network.backward_parts({"fc1": [x, gradient]})
-        asked = [call for call in swarm.sent_calls if call.method == "VNode/Parts"]
+        asked = [call for call in swarm.sent_calls if call.method == "VNode/Subgraphs"]
         good = asked[0].request
         payload = encode_all([x, gradient])[1]
 
         async def refused(payload: Buffer, *parts: str) -> str:
-            request = vnode_pb2.PartsRequest()
+            request = vnode_pb2.SubgraphsRequest()
             request.CopyFrom(good)
             request.id.step = 2
             del request.parts[:]
@@ -297,7 +297,7 @@ async def test_host_refuses_invalid_subgraph_training(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path / "other", "a") as swarm:
         session = MemorySession(swarm)
         info = await submit(session, small_graph(experts="gradients"), swarm["a"].peer_id)
-        request = vnode_pb2.PartsRequest()
+        request = vnode_pb2.SubgraphsRequest()
         request.CopyFrom(good)
         request.id.network_id = info.network_id
         for parts in (good.parts, []):
@@ -563,7 +563,7 @@ class Moving:
     async def where_is(self, info: object, vnodes: Sequence[str]) -> list[control_pb2.WhereIsRow]:
         return [
             control_pb2.WhereIsRow(
-                vnode=vnode, role="primary", peer_id=self.host_of(vnode), epoch=self.term
+                vnode=vnode, role="primary", peer_id=self.host_of(vnode), term=self.term
             )
             for vnode in vnodes
         ]
@@ -571,10 +571,10 @@ class Moving:
     async def hop(
         self, host: str, request: vnode_pb2.GradientRequest, payload: object, *, timeout_s: float
     ) -> tuple[vnode_pb2.HopReply, memoryview | None]:
-        if request.id.epoch != self.term or request.vnode not in self.here[host]:
-            code = common_pb2.REFUSAL_CODE_STALE_EPOCH
+        if request.id.term != self.term or request.vnode not in self.here[host]:
+            code = common_pb2.REFUSAL_CODE_STALE_TERM
             to = self.host_of(request.vnode)
-            no = common_pb2.Refusal(code=code, epoch=self.term, host=to)
+            no = common_pb2.Refusal(code=code, term=self.term, host=to)
             return vnode_pb2.HopReply(refusal=no), None
         total = np.sum([self.gradients[vnode] for vnode in self.here[host]], axis=0)
         head, data = encode(total)

@@ -12,7 +12,7 @@ from swarm import START_S, Node, Swarm, until
 import p2pnet
 from p2pnet.bootstrap.link import Link, parse_link
 from p2pnet.errors import UsageError
-from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.gossip_pb2 import MemberRecord
 
 ROUTER = ("--memory", "0")
 
@@ -39,7 +39,9 @@ def test_found_join_invite_and_return(tmp_path: Path) -> None:
         volunteer = swarm.join(link, *ROUTER)
         for node in (volunteer, founder):  # neither ever looks like a host of an open swarm
             rows = node.client.run(node.client.session.members())
-            offers = [Advert.FromString(row.advert.payload).capabilities for row in rows]
+            offers = [
+                MemberRecord.FromString(row.member_record.payload).capabilities for row in rows
+            ]
             assert {(each.community, bool(each.user)) for each in offers} == {(charter, True)}
         assert volunteer.ready["community"] == {"charter": charter, "name": "club"}
         shown = volunteer.process.next_event("community")

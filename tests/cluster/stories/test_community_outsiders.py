@@ -70,7 +70,7 @@ def test_an_outsider_leaves_no_trace(tmp_path):
 
             with pytest.raises(RefusedError, match="only its governors may call Blob/Put"):
                 run(session.put_blob(trusted.peer_id, LARGE, network_id="a" * 32, timeout_s=30))
-            request = vnode_pb2.ForwardRequest(network_id="a" * 32, epoch=1)
+            request = vnode_pb2.ForwardRequest(network_id="a" * 32, term=1)
             reply, _ = run(session.hop(trusted.peer_id, request, LARGE, timeout_s=30))
             assert (reply.refusal.code, reply.refusal.detail) == (
                 NOT_HOSTED,

@@ -18,13 +18,13 @@ def test_faulty_host_is_quarantined_and_result_is_unchanged(shared_swarm: Swarm)
     network = owner.client.submit({**DIGITS, "name": "checked", "check": "all"})
     hosts = {row["peer_id"] for row in network.locate()} - {owner.peer_id}
     faulty = next(node for node in shared_swarm.nodes if node.peer_id in hosts)
-    faulty.stop_at("lie", "larger", FAULTY_FROM)
+    faulty.stop_at("corrupt", "larger", FAULTY_FROM)
     try:
         for x, y in digits_batches(STEPS):
             network.train_step(x, y)
         network.finish()
     finally:
-        faulty.stop_at("lie", "")
+        faulty.stop_at("corrupt", "")
     assert network.digest() == model_digest(torch_reference(STEPS))
     assert faulty.peer_id not in {row["peer_id"] for row in network.locate()}
 

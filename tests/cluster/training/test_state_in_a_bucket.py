@@ -31,7 +31,7 @@ def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
         network.finish()
         assert network.digest() == reference_digest
         assert network.status().committed_step == STEPS
-        assert network.status().epoch > 1
+        assert network.status().term > 1
         log = [key for key in s3.objects if key.startswith("shared/log/")]
         states = [key for key in s3.objects if key.startswith("shared/states/")]
         assert [key[-14:] for key in sorted(log)] == [

@@ -121,7 +121,7 @@ def test_dht_shows_relocated_vnodes(kill_run: KillRun) -> None:
 
 
 def test_hosts_find_a_moved_vnode_with_empty_caches(kill_run: KillRun) -> None:
-    term = kill_run.network.status().epoch
+    term = kill_run.network.status().term
     for node in kill_run.swarm.nodes:
         if node.process.popen.poll() is None:
             node.stop_at("forget-locations", "")
@@ -129,7 +129,7 @@ def test_hosts_find_a_moved_vnode_with_empty_caches(kill_run: KillRun) -> None:
     kill_run.network.train_step(x, y)
     kill_run.network.finish()
     # without the DHT, the failed lookup would have started a new term
-    assert kill_run.network.status().epoch == term
+    assert kill_run.network.status().term == term
 
 
 def test_frozen_host_is_replaced_and_harmless_when_resumed(

@@ -20,11 +20,11 @@ FOLDER = Path(sys.argv.pop(1))
 publish = RoundTrainer.publish
 
 
-async def record(self: RoundTrainer, base: Any, unit: Any, update: bytes, stored: Any) -> Any:
-    signed = await publish(self, base, unit, update, stored)
+async def record(self: RoundTrainer, base: Any, report: Any, update: bytes, stored: Any) -> Any:
+    signed = await publish(self, base, report, update, stored)
     start, signer = base.start, keys.peer_id_of(signed.public_key)
     values = list(outer_step.parameter_changes(start.graph, start.states, update))
-    name = f"{unit.base.hex()[:16]}-{unit.steps}.{unit.trainer or signer}.{signer}"
+    name = f"{report.start_digest.hex()[:16]}-{report.steps}.{report.trainer or signer}.{signer}"
     with (FOLDER / name).open("wb") as file:
         np.save(file, np.concatenate(values))
     (FOLDER / name).replace(FOLDER / f"{name}.npy")

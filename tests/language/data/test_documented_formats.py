@@ -34,7 +34,7 @@ from p2pnet.language.data.unread_keys import without_unread
 from p2pnet.language.feedback.review import turns_of
 from p2pnet.language.objectives.rewards import reward_text
 from p2pnet.training.audit import audit
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 DOCS = Path(__file__).parents[3] / "docs/language"
 TOKENIZER = tokenizer_with(

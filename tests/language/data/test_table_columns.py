@@ -24,7 +24,7 @@ from p2pnet.language.data.records import fields_of, parse_record
 from p2pnet.language.data.sources import ProgramRecords, RecordSource, open_records
 from p2pnet.language.data.table_records import TableRecords, open_table, table_names
 from p2pnet.language.data.unread_keys import without_unread
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 FORM = [
     {"Mail": "ann@example.org", "Floor": 3, "Message": "The tap\ndrips.", "Who": "plumber"},

@@ -125,7 +125,7 @@ async def test_host_samples_the_same_tokens_as_the_client(tmp_path: Path, togeth
 
         def sample_here(call: PendingCall) -> None:
             if call.method == "VNode/Forward":
-                call.request.ClearField("writing")
+                call.request.ClearField("generation")
 
         written, few = await text()
         swarm.before.append(lose)
@@ -153,7 +153,7 @@ async def test_invalid_tokens_from_a_host_are_rejected(
     monkeypatch.setattr(Decoder, "_generate", lambda *given: [np.array([tokens], np.int64)])
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        part = TokenChunk(b"session", 0, writing=Sampler(Sampling()).to_proto(1))
+        part = TokenChunk(b"session", 0, generation=Sampler(Sampling()).to_proto(1))
         with pytest.raises(TransientError):
             await InferenceRouter(session, network, GRAPH).try_once(
                 {"tokens": encode(PROMPT)[None]}, part
@@ -163,7 +163,7 @@ async def test_invalid_tokens_from_a_host_are_rejected(
 async def test_host_refuses_an_invalid_generation_request(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        part = TokenChunk(b"session", 0, writing=vnode_pb2.Writing(tokens=1))
+        part = TokenChunk(b"session", 0, generation=vnode_pb2.Generation(tokens=1))
         with pytest.raises(RefusedError, match="top_p must be above 0"):
             await InferenceRouter(session, network, GRAPH).try_once(
                 {"tokens": encode(PROMPT)[None]}, part

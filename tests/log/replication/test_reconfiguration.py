@@ -99,7 +99,7 @@ class Successor(writing.Proposer):
 
     def __init__(self, me: str, history: History, entry: common_pb2.Signed, **more: Any) -> None:
         super().__init__(me, history, entry, **more)
-        self._replicas = tuple(parse_entry(entry).keepers)
+        self._replicas = tuple(parse_entry(entry).log_replicas)
         self._majority = majority(self._replicas)
         self._seen = dict.fromkeys(self._replicas, 0)
 
@@ -291,7 +291,7 @@ class World:
         entry = parse_entry(request.entry)
         self.by_digest[sha256(request.entry.payload)] = entry
         before = self.by_digest.get(entry.previous)
-        log_replicas = list(before.keepers) if before is not None else NAMES[:3]
+        log_replicas = list(before.log_replicas) if before is not None else NAMES[:3]
         voters = self.accepted.setdefault((*to_key(request.ballot), request.entry.payload), {})
         if name in log_replicas:
             voters[name] = None

@@ -285,7 +285,7 @@ def test_moved_log_is_evicted_only_after_its_new_replicas_decide_a_slot(
     assert kept.kept() == [given.network_of(network(3))]
     kept.again()
     reply = read(kept, shown.network_id)
-    assert (list(reply.entries), list(reply.keepers)) == ([], [FOUR.peer_id])
+    assert (list(reply.entries), list(reply.log_replicas)) == ([], [FOUR.peer_id])
     # It never votes in slot 1 again, but may learn the log and become a replica again.
     for event in (
         prepare(network(1), round_=50),
@@ -417,7 +417,7 @@ def test_reader_with_only_the_manifest_finds_the_current_replicas(
     for pair in LOG_REPLICAS:
         peers[pair.peer_id].now = LOG_KEPT_S
         peers[pair.peer_id](prepare(network(2)))
-        assert read(peers[pair.peer_id], shown.network_id).keepers
+        assert read(peers[pair.peer_id], shown.network_id).log_replicas
     history = History(shown.network_id)
     reader = reading.LogReader(history, first=given.keys_of(LOG_REPLICAS))
     rest = answers(reader, reader.handle(reading.Begin(), 0.0), peers)
@@ -457,6 +457,6 @@ def test_endless_redirects_are_cut_off(faulty: str) -> None:
         asked += 1
         reader.check()
         named = sorted(KeyPair.from_seed(rng.randbytes(32)).peer_id for _ in range(9))
-        reply = log_pb2.ReadLogReply(keepers=named if faulty == "endless" else ["x"])
+        reply = log_pb2.ReadLogReply(log_replicas=named if faulty == "endless" else ["x"])
         queue += reader.handle(reading.Answered(effect.log_replica, reply), 0.0)
     assert asked == (3 + reading.FOLLOWED_MAX if faulty == "endless" else 3)

@@ -33,7 +33,7 @@ class ServedReplica:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._methods = LogReplicaService(ME, directory).services()["Keeper"]
+        self._methods = LogReplicaService(ME, directory).services()["LogReplica"]
 
     async def __call__(self, method: str, request: Any, by: str, reply_type: Any) -> Any:
         async def requests() -> Any:

@@ -123,7 +123,9 @@ async def test_peers_cannot_make_us_dial_private_addresses() -> None:
             "/ip4/11.0.1.2/tcp/22",
             "/dns4/a.b/tcp/4001",
         ):
-            request = reach_pb2.MeetRequest(id=b"i" * 16, outside=outside).SerializeToString()
+            request = reach_pb2.DirectConnectionRequest(
+                id=b"i" * 16, outside=outside
+            ).SerializeToString()
             before = setup.home.offences(setup.caller.peer_id)
             with pytest.raises(UnreachableError):
                 await setup.caller.request(setup.home.peer_id, MEET, request, timeout_s=5)
@@ -132,7 +134,7 @@ async def test_peers_cannot_make_us_dial_private_addresses() -> None:
 
 async def test_privileged_ports_are_not_called_back() -> None:
     async with world() as setup:
-        request = reach_pb2.MeetRequest(id=b"i" * 16, addrs=["/ip4/127.0.0.1/tcp/22"])
+        request = reach_pb2.DirectConnectionRequest(id=b"i" * 16, addrs=["/ip4/127.0.0.1/tcp/22"])
         with pytest.raises(UnreachableError):
             await setup.caller.request(
                 setup.home.peer_id, MEET, request.SerializeToString(), timeout_s=5
@@ -146,7 +148,7 @@ async def test_privileged_ports_are_not_called_back() -> None:
 async def test_loopback_is_not_called_back(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with world() as setup:
         monkeypatch.setattr(setup.home, "own_addrs", lambda: ("/ip4/192.0.2.1/tcp/4001",))
-        request = reach_pb2.MeetRequest(id=b"i" * 16, addrs=[f"/{where}/tcp/4001"])
+        request = reach_pb2.DirectConnectionRequest(id=b"i" * 16, addrs=[f"/{where}/tcp/4001"])
         with pytest.raises(UnreachableError):
             await setup.caller.request(
                 setup.home.peer_id, MEET, request.SerializeToString(), timeout_s=5

@@ -57,7 +57,7 @@ async def test_a_caller_reaches_a_peer_through_a_relay() -> None:
         port = here[0].socket.getsockname()[1]
         relayed = RelayClient(other, nursery, [("127.0.0.1", port), other.listening[0]])
         route = await relayed.ask(one.peer_id)
-        assert relayed.ways == (route,)
+        assert relayed.routes == (route,)
         assert (await relayed.ask(one.peer_id)).ports == route.ports, "it keeps them"
         data = bytes(range(256)) * 4096
         async with await trio.open_tcp_stream(route.host, route.ports[0]) as caller:
@@ -182,7 +182,7 @@ async def test_relay_may_refuse_and_releases_its_ports() -> None:
         why[0] = "it has turned out to be behind NAT"
         with pytest.raises(UnreachableError, match="behind NAT"):
             await relayed.ask(one.peer_id)
-        assert not relayed.ways
+        assert not relayed.routes
         await other.drop(one.peer_id)
         with trio.fail_after(5):
             while lending.peers:

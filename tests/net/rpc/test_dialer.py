@@ -317,8 +317,8 @@ async def test_a_session_that_the_server_forgot_is_opened_again() -> None:
         assert await asyncio.gather(*(ask(dialer, contact) for _ in range(20)))
         await flood(contact)
         async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=LONG_S) as stream:
-            await stream.write(pb.Refusal(epoch=3))
-            assert await stream.read() == pb.Refusal(epoch=3)
+            await stream.write(pb.Refusal(term=3))
+            assert await stream.read() == pb.Refusal(term=3)
         assert len(dialer._links) == 1
 
 

@@ -61,19 +61,19 @@ async def echo(request: pb.Tensor, caller: Caller) -> pb.Tensor:
 
 
 async def count_to(request: pb.Refusal, caller: Caller) -> AsyncGenerator[pb.Refusal, None]:
-    for i in range(request.epoch):
-        yield pb.Refusal(epoch=i, host=caller.peer_id)
+    for i in range(request.term):
+        yield pb.Refusal(term=i, host=caller.peer_id)
 
 
 async def total(requests: AsyncIterator[pb.Refusal], caller: Caller) -> pb.Refusal:
-    return pb.Refusal(epoch=sum([request.epoch async for request in requests]))
+    return pb.Refusal(term=sum([request.term async for request in requests]))
 
 
 async def double(
     requests: AsyncIterator[pb.Refusal], caller: Caller
 ) -> AsyncGenerator[pb.Refusal, None]:
     async for request in requests:
-        yield pb.Refusal(epoch=2 * request.epoch)
+        yield pb.Refusal(term=2 * request.term)
 
 
 def raising(error: Exception) -> Method:
@@ -215,7 +215,7 @@ async def test_a_refusal_with_a_code_is_a_reply() -> None:
         reply = await bench.dialer.call(
             bench.contact, "Busy/Train", pb.Refusal(), vnode_pb2.HopReply, timeout_s=LONG_S
         )
-        assert reply.refusal == pb.Refusal(code="REFUSAL_CODE_BUSY", detail="full", epoch=3)
+        assert reply.refusal == pb.Refusal(code="REFUSAL_CODE_BUSY", detail="full", term=3)
 
 
 @pytest.mark.runs_on("trio")
@@ -251,29 +251,29 @@ async def test_streams_of_each_shape() -> None:
         async with bench.dialer.stream(
             bench.contact, "Test/CountTo", pb.Refusal, timeout_s=LONG_S
         ) as stream:
-            await stream.write(pb.Refusal(epoch=3))
+            await stream.write(pb.Refusal(term=3))
             await stream.done_writing()
-            assert [(r.epoch, r.host) async for r in stream] == [
+            assert [(r.term, r.host) async for r in stream] == [
                 (i, ALICE.peer_id) for i in range(3)
             ]
         async with bench.dialer.stream(
             bench.contact, "Test/Total", pb.Refusal, timeout_s=LONG_S
         ) as stream:
             for i in range(5):
-                await stream.write(pb.Refusal(epoch=i))
+                await stream.write(pb.Refusal(term=i))
             await stream.done_writing()
             reply = await stream.read()
             assert reply is not None
-            assert reply.epoch == 10
+            assert reply.term == 10
             assert await stream.read() is None
         async with bench.dialer.stream(
             bench.contact, "Test/Double", pb.Refusal, timeout_s=LONG_S
         ) as stream:
             for i in range(3):
-                await stream.write(pb.Refusal(epoch=i))
+                await stream.write(pb.Refusal(term=i))
                 reply = await stream.read()
                 assert reply is not None
-                assert reply.epoch == 2 * i
+                assert reply.term == 2 * i
 
 
 @pytest.mark.parametrize("size_bytes", [0, 128 << 10, 32 << 20])
@@ -476,10 +476,10 @@ async def test_stream_error_arrives_after_the_earlier_replies() -> None:
         async with bench.dialer.stream(
             bench.contact, "Test/OneThenFail", pb.Refusal, timeout_s=LONG_S
         ) as stream:
-            await stream.write(pb.Refusal(epoch=7))
+            await stream.write(pb.Refusal(term=7))
             first = await stream.read()
             assert first is not None
-            assert first.epoch == 7
+            assert first.term == 7
             with pytest.raises(RefusedError, match="no more"):
                 await stream.read()
 
@@ -557,7 +557,7 @@ async def test_a_caller_that_leaves_a_stream_ends_its_handler() -> None:
         async with bench.dialer.stream(
             bench.contact, "Test/Forever", pb.Refusal, timeout_s=LONG_S
         ) as stream:
-            await stream.write(pb.Refusal(epoch=1))
+            await stream.write(pb.Refusal(term=1))
             await stream.read()
         await ended.wait()
 
@@ -635,9 +635,9 @@ async def test_control_socket_is_private_and_needs_no_session(tmp_path: Path) ->
             reply = await channel.call("Test/WhoAmI", pb.Refusal(), pb.Refusal, timeout_s=LONG_S)
             assert reply.host == ""
             async with channel.stream("Test/CountTo", pb.Refusal, timeout_s=LONG_S) as stream:
-                await stream.write(pb.Refusal(epoch=2))
+                await stream.write(pb.Refusal(term=2))
                 await stream.done_writing()
-                assert [r.epoch async for r in stream] == [0, 1]
+                assert [r.term async for r in stream] == [0, 1]
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,7 @@ class Members:
             raise UnreachableError("it is gone")
         if peer_id == "beside":
             return reach_pb2.RelayReply(refusal="it cannot be dialled itself").SerializeToString()
-        reply = reach_pb2.RelayReply(ports=[6001, 6002], meet=6003)
+        reply = reach_pb2.RelayReply(ports=[6001, 6002], pickup_port=6003)
         return reply.SerializeToString()
 
 
@@ -155,8 +155,8 @@ async def test_only_members_outside_the_local_network_test_and_relay() -> None:
     members = Members()
     found = await settled(members, Router(None), BY_RELAY, 2)
     assert {peer for what, peer in members.asked if what == REACH_PROTOCOL} == {"far", "farther"}
-    assert {route.relay for route in found.ways} == {"far", "farther"}
-    assert found.meets
+    assert {route.relay for route in found.routes} == {"far", "farther"}
+    assert found.allows_hole_punching
     assert set(found.addrs()) == {"/ip4/11.0.1.2/tcp/6001", "/ip4/11.0.2.2/tcp/6001"}
 
 
@@ -191,14 +191,14 @@ async def test_a_port_mapping_that_does_not_work_is_not_used() -> None:
     router = Router(MAPPED)
     found = await settled(Members(), router, BY_RELAY, 2)
     assert router.closed
-    assert len(found.ways) == 2
+    assert len(found.routes) == 2
 
 
 async def test_relays_behind_a_firewall_are_not_used() -> None:
     members = Members()
     members.firewalls = ("11.0.1.2",)
     found = await settled(members, Router(None), BY_RELAY, 1)
-    assert [route.relay for route in found.ways] == ["farther"]
+    assert [route.relay for route in found.routes] == ["farther"]
 
 
 @pytest.mark.runs_on("virtual trio", limit_s=7200)
@@ -214,10 +214,10 @@ async def test_a_relay_that_was_busy_is_soon_tested_again() -> None:
         )  # fmt: skip
         nursery.start_soon(found.run)
         await trio.sleep(10)
-        assert not found.ways
+        assert not found.routes
         members.firewalls = ()
         await trio.sleep(10)
-        assert found.ways
+        assert found.routes
         nursery.cancel_scope.cancel()
 
 

@@ -188,7 +188,7 @@ def test_all_reduce_is_limited_by_the_slower_link() -> None:
         host("a", coordinate=at(0.0), up_bytes_per_s=2_400_000, down_bytes_per_s=12_000_000),
         host("b", coordinate=at(0.05), up_bytes_per_s=1_200_000, down_bytes_per_s=12_000_000),
     ]
-    found_s = Distances(homes).exchange_ns(0, 1, 43_000_000, 2) / 1e9
+    found_s = Distances(homes).all_reduce_ns(0, 1, 43_000_000, 2) / 1e9
     assert found_s == pytest.approx(43 / 1.2 + 0.1, rel=0.01)
     rounded = diamond(lanes=2, micro_batches=2, replicas=2, exchange="int8")
     raw = diamond(lanes=2, micro_batches=2, replicas=2)

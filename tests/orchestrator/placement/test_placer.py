@@ -657,7 +657,7 @@ def test_hosts_max_is_respected(hosts_max: int) -> None:
 def reaching(*names: str, of: str = "abcdef", **fields: int) -> list[HostView]:
     """Hosts, of which the named ones have a gateway to hivemind."""
     hosts = [host(name, **fields) for name in of]
-    return [replace(h, neighbours=("hivemind",)) if h.peer_id in names else h for h in hosts]
+    return [replace(h, gateways=("hivemind",)) if h.peer_id in names else h for h in hosts]
 
 
 def mixed(experts: int = 1, group: str = "") -> CompiledGraph:
@@ -719,7 +719,7 @@ def test_remote_layer_gets_its_memory_first() -> None:
 
 
 def test_hosts_max_still_includes_a_host_with_a_gateway() -> None:
-    hosts = [replace(h, gflops=1.0) if h.neighbours else h for h in reaching("f")]
+    hosts = [replace(h, gflops=1.0) if h.gateways else h for h in reaching("f")]
     placed = place(mixed(experts=4), hosts, batch_size=BATCH_MAX, hosts_max=2)
     assert len({*placed.values()}) <= 2
     assert placed["far0"] == "f"

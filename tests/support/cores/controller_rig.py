@@ -31,7 +31,7 @@ def manifest(**fields: Any) -> common_pb2.Signed:
         name=GRAPH.name,
         spec_digest=GRAPH.digest,
         any_orchestrator=True,
-        keepers=sorted([A, B, C]),
+        log_replicas=sorted([A, B, C]),
         **fields,
     )
     return owner.sign(MANIFEST, body.SerializeToString(deterministic=True))
@@ -114,7 +114,7 @@ class SingleController:
             KEYS[host].sign(
                 ACCEPTANCE,
                 records_pb2.Allocation(
-                    network_id=request.network_id, vnode=vnode, host=host, epoch=request.epoch
+                    network_id=request.network_id, vnode=vnode, host=host, term=request.term
                 ).SerializeToString(),
             )
             for vnode in request.vnodes

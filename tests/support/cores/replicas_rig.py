@@ -113,7 +113,7 @@ class Swarm(SingleController):
                     network_id=request.network_id,
                     vnode=vnode,
                     host=host,
-                    epoch=request.epoch,
+                    term=request.term,
                     standbys=following.get(vnode, ()),
                 ).SerializeToString(),
             )
@@ -133,7 +133,7 @@ class Swarm(SingleController):
             by[peer].append(vnode)
         for peer, vnodes in by.items():
             report = orchestrator_pb2.ReportRequest(vnode=VNODES[0], vnodes=vnodes)
-            report.id.epoch, report.id.step = network.term, step
+            report.id.term, report.id.step = network.term, step
             report.id.attempt = network.assignment.number if attempt is None else attempt
             report.held.squares.extend([0.25] * len(vnodes))
             report.held.samples = 4
@@ -154,7 +154,7 @@ class Swarm(SingleController):
         return {
             call.host: call.request
             for call in self.asked(AllocateRequest)
-            if call.request.epoch == term
+            if call.request.term == term
         }
 
     def notified(self, what: str) -> list[Any]:

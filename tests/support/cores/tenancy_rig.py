@@ -42,7 +42,7 @@ def request_for(log: Log, claim: common_pb2.Signed, /, **changes: Any) -> pnode_
     me = keypair_of(ME).peer_id
     fields: dict[str, Any] = {
         "network_id": log.network_id,
-        "epoch": entry.claim.epoch,
+        "term": entry.claim.term,
         "manifest": log.manifest,
         "graph": log.graph.to_json(),
         "vnodes": [vnode for vnode in log.graph.vnodes() if hosts[placement[vnode]] == me],

@@ -18,7 +18,7 @@ from p2pnet.http_api.access import Access
 from p2pnet.http_api.http_server import listen, url_of
 from p2pnet.http_api.server import serve
 from p2pnet.language.generation.generator import TextGenerator
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 
 openai = lazy_import("openai")
 ENDLESS = "na" * 120
@@ -61,7 +61,7 @@ class Swarm:
         return self
 
     async def policy(self) -> Policy:
-        return OPEN_SWARM
+        return SWARM_POLICY
 
     async def community(self) -> None:
         """It belongs to none."""

@@ -38,9 +38,9 @@ DEATHS: dict[str, tuple[Where, str]] = {
     "in a copy": (lambda call: call.method == "Blob/Put", "to"),
     "in a copy of its own": (lambda call: call.method == "Blob/Put", "source"),
     "in the first allocation": (lambda call: call.method == "PNode/Allocate", "to"),
-    "as a keeper that promises": (lambda call: call.method == "Keeper/Prepare", "to"),
-    "as a keeper that accepts": (lambda call: call.method == "Keeper/Accept", "to"),
-    "as a keeper that learns": (lambda call: call.method == "Keeper/Learn", "to"),
+    "as a keeper that promises": (lambda call: call.method == "LogReplica/Prepare", "to"),
+    "as a keeper that accepts": (lambda call: call.method == "LogReplica/Accept", "to"),
+    "as a keeper that learns": (lambda call: call.method == "LogReplica/Learn", "to"),
     "in a retain": (lambda call: call.method == "Blob/Retain", "to"),
 }
 

@@ -72,7 +72,7 @@ async def claim_for(
     peers = {vnode: keypair_of(name).peer_id for vnode, name in hosts.items()}
     for signed in log.entries:
         entry = log_pb2.LogEntry.FromString(signed.payload)
-        if entry.claim.epoch != term or entry.claim.orchestrator != keypair_of(by).peer_id:
+        if entry.claim.term != term or entry.claim.orchestrator != keypair_of(by).peer_id:
             continue
         placed = placement_of(entry.claim)
         if all(
@@ -81,7 +81,7 @@ async def claim_for(
         ):
             return signed
     entry = log_pb2.LogEntry.FromString(log.proposal(by, hosts).payload)
-    entry.claim.epoch = term
+    entry.claim.term = term
     return keypair_of(by).sign(keys.LOG_ENTRY, entry.SerializeToString(deterministic=True))
 
 
@@ -97,7 +97,7 @@ def allocation(
     """An allocation request under a claim; `changes` override its fields."""
     fields: dict[str, Any] = {
         "network_id": network_of(graph),
-        "epoch": term,
+        "term": term,
         "manifest": manifest_of(graph),
         "graph": graph.to_json(),
         "vnodes": vnodes,
@@ -131,7 +131,7 @@ async def place(
 ) -> None:
     """Allocates the whole network to the named nodes."""
     locations = [
-        pnode_pb2.Location(vnode=vnode, host=swarm[name].peer_id, epoch=1)
+        pnode_pb2.Location(vnode=vnode, host=swarm[name].peer_id, term=1)
         for vnode, name in hosts.items()
     ]
     for name in dict.fromkeys(hosts.values()):
@@ -155,7 +155,7 @@ def training_input(
     """The request and payload that deliver a tensor from `source` to `vnode`."""
     tensor, payload = encode(array)
     fields: dict[str, Any] = {
-        "id": vnode_pb2.StepId(network_id=network_of(graph), epoch=term, step=step),
+        "id": vnode_pb2.StepId(network_id=network_of(graph), term=term, step=step),
         "vnode": vnode,
         "direction": vnode_pb2.DIRECTION_FORWARD,
         "source": source,

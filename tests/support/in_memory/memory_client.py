@@ -10,7 +10,7 @@ from memory_wire import keypair_of
 
 from p2pnet import AsyncClient
 from p2pnet.hops.peers import MemberView
-from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.testing.nodes.session import NodeSession
 from p2pnet.v1 import common_pb2
 
@@ -24,7 +24,7 @@ class MemorySession(NodeSession):
         super().__init__(world.dialer(name), Records(world, me), me)
 
     def joined(self) -> Policy:
-        return self._world.community or OPEN_SWARM
+        return self._world.community or SWARM_POLICY
 
     def views(self) -> Sequence[MemberView]:
         return self._world.members()

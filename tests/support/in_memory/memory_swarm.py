@@ -115,7 +115,7 @@ class Node(SimulatedPNode):
         return result
 
     def member_record(self) -> common_pb2.Signed:
-        member_record = gossip_pb2.Advert(
+        member_record = gossip_pb2.MemberRecord(
             peer_id=self.peer_id,
             incarnation=1,
             presence=gossip_pb2.PRESENCE_HERE,
@@ -155,7 +155,7 @@ class Node(SimulatedPNode):
             alive=alive,
             memory_bytes=self.advertised_bytes,
             memory_used_bytes=used,
-            neighbours=() if self.neighbours is None else self.neighbours.kinds(),
+            gateways=() if self.gateways is None else self.gateways.kinds(),
             fingerprint=self.host.compute.fingerprint,
             authorities=self.authorities
             or authorities_of(self.credentials, self.peer_id, wall_ms()),
@@ -385,4 +385,4 @@ def commits_of(history: History) -> list[int]:
 def claims_of(history: History) -> list[int]:
     """The terms of a log's claims."""
     entries = [parse_entry(signed) for signed in history.entries]
-    return [entry.claim.epoch for entry in entries if entry.HasField("claim")]
+    return [entry.claim.term for entry in entries if entry.HasField("claim")]

@@ -12,8 +12,8 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets
 from p2pnet.data import token_shards
 from p2pnet.graph.spec import load_spec
-from p2pnet.records.policy import OPEN_SWARM
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.records.policy import SWARM_POLICY
+from p2pnet.training.data.training_data import TrainingData
 
 OWNER = KeyPair.from_seed(bytes(32))
 SPEC = {
@@ -52,7 +52,7 @@ def session(tmp_path, monkeypatch):
         return shards[digest]
 
     async def policy():
-        return OPEN_SWARM
+        return SWARM_POLICY
 
     shards = {}
     monkeypatch.setattr(datasets, "upload", upload)

@@ -28,11 +28,11 @@ from p2pnet.records.access import Access
 from p2pnet.records.datasets import OpenDataset, sign_dataset, sign_drop
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.v1 import (
+    bandwidth_pb2,
     common_pb2,
     data_pb2,
     gossip_pb2,
     invitations_pb2,
-    line_pb2,
     log_pb2,
     pnode_pb2,
     reach_pb2,
@@ -66,7 +66,7 @@ class Target:
 
     @property
     def term(self) -> dict[str, Any]:
-        return {"network_id": self.network_id, "epoch": self.log.term}
+        return {"network_id": self.network_id, "term": self.log.term}
 
     @property
     def next_step(self) -> vnode_pb2.StepId:
@@ -88,7 +88,7 @@ class Target:
         shards = (
             common_pb2.BlobRef(digest=digest, size_bytes=each.about.size_bytes, holders=[self.node])
             for each in self.datasets
-            for digest in each.about.parts
+            for digest in each.about.shards
         )
         return [self.log.states[FIRST_LAYER], *shards]
 
@@ -121,7 +121,7 @@ def blob_gets(to: Target) -> Iterator[Message]:
         yield vnode_pb2.BlobGetRequest(digest=ref.digest, patch_of=ref.digest)
     for dataset in (*to.datasets, *to.own_datasets):
         asked = {"dataset_id": dataset.dataset_id, "network_id": to.network_id}
-        for digest in (dataset.about.parts[0], to.blobs[0].digest):
+        for digest in (dataset.about.shards[0], to.blobs[0].digest):
             yield vnode_pb2.BlobGetRequest(digest=digest, **asked)
 
 
@@ -136,7 +136,7 @@ def blob_puts(to: Target) -> Iterator[Message]:
 
 def keeps(to: Target) -> Iterator[Message]:
     for dataset in (*to.datasets, *to.own_datasets):
-        yield data_pb2.KeepRequest(
+        yield data_pb2.StoreDatasetRequest(
             dataset=dataset.signed, holders=[to.node], network_id=to.network_id,
             new_holder=to.key.peer_id,
         )  # fmt: skip
@@ -144,7 +144,7 @@ def keeps(to: Target) -> Iterator[Message]:
 
 def shard_puts(to: Target) -> Iterator[Message]:
     for dataset in to.own_datasets:
-        chunk = vnode_pb2.BlobChunk(digest=dataset.about.parts[0], size_bytes=1)
+        chunk = vnode_pb2.BlobChunk(digest=dataset.about.shards[0], size_bytes=1)
         yield data_pb2.ShardChunk(dataset=dataset.signed, chunk=chunk)
 
 
@@ -193,22 +193,22 @@ METHODS: dict[str, Row] = {
         for each in to.datasets
         if each.about.owner != to.key.public_key
     ],
-    "Data/Keep": keeps,
-    "Data/KeepStates": lambda to: [
-        data_pb2.KeepStatesRequest(network_id=network_id_of(to.own_manifest), states=to.blobs)
+    "Data/StoreDataset": keeps,
+    "Data/StoreStates": lambda to: [
+        data_pb2.StoreStatesRequest(network_id=network_id_of(to.own_manifest), states=to.blobs)
     ],
     "Data/List": lambda to: [data_pb2.ListDatasetsRequest()],
     "Data/PutShard": shard_puts,
-    "Keeper/Accept": lambda to: [log_pb2.AcceptRequest(**to.slot, entry=other_commit(to))],
-    "Keeper/Learn": lambda to: [
+    "LogReplica/Accept": lambda to: [log_pb2.AcceptRequest(**to.slot, entry=other_commit(to))],
+    "LogReplica/Learn": lambda to: [
         log_pb2.LearnRequest(
             network_id=to.network_id, entries=[other_commit(to)], proofs=[log_pb2.Proof()]
         )
     ],
-    "Keeper/ListLogs": lambda to: [log_pb2.ListLogsRequest()],
-    "Keeper/Prepare": lambda to: [log_pb2.PrepareRequest(**to.slot, manifest=to.log.manifest)],
-    "Keeper/ReadLog": lambda to: [log_pb2.ReadLogRequest(network_id=to.network_id)],
-    "Line/Echo": lambda to: [line_pb2.EchoRequest(data=b"echo", back=True)],
+    "LogReplica/ListLogs": lambda to: [log_pb2.ListLogsRequest()],
+    "LogReplica/Prepare": lambda to: [log_pb2.PrepareRequest(**to.slot, manifest=to.log.manifest)],
+    "LogReplica/ReadLog": lambda to: [log_pb2.ReadLogRequest(network_id=to.network_id)],
+    "Bandwidth/Echo": lambda to: [bandwidth_pb2.EchoRequest(data=b"echo", back=True)],
     "Orchestrator/Access": lambda to: [
         pb.AccessRequest(terms=new_access(to.key, to.network_id, Access(), wall_ms()))
     ],
@@ -222,7 +222,7 @@ METHODS: dict[str, Row] = {
     "Orchestrator/Overview": lambda to: [pb.OverviewRequest(all_credits=True, all_machines=True)],
     "Orchestrator/Report": lambda to: [pb.ReportRequest(id=to.next_step, vnode=FIRST_LAYER)],
     "Orchestrator/Resolve": lambda to: [pb.ResolveRequest(network_id=to.network_id)],
-    "Orchestrator/Sight": lambda to: [pb.SightRequest(challenge=bytes(16))],
+    "Orchestrator/ObserveAddress": lambda to: [pb.ObserveAddressRequest(challenge=bytes(16))],
     "Orchestrator/Standings": lambda to: [pb.StandingsRequest(lift=to.key.peer_id)],
     "Orchestrator/Status": lambda to: [
         pb.StatusRequest(network_id=to.network_id),
@@ -240,7 +240,7 @@ METHODS: dict[str, Row] = {
     "Orchestrator/Unload": lambda to: [pb.UnloadRequest(network_ids=[to.network_id])],
     "PNode/Allocate": lambda to: [
         pnode_pb2.AllocateRequest(
-            network_id=to.network_id, epoch=to.log.term + 1, claim=to.claim, lease_s=9, **hosted(to)
+            network_id=to.network_id, term=to.log.term + 1, claim=to.claim, lease_s=9, **hosted(to)
         )
     ],
     "PNode/Describe": lambda to: [
@@ -254,7 +254,7 @@ METHODS: dict[str, Row] = {
     "PNode/Ready": lambda to: [
         pnode_pb2.ReadyRequest(network_id=to.network_id, states=other_states(to), **hosted(to))
     ],
-    "PNode/Register": lambda to: [pnode_pb2.RegisterRequest(advert=to.member_record)],
+    "PNode/Register": lambda to: [pnode_pb2.RegisterRequest(member_record=to.member_record)],
     "PNode/Round": lambda to: [pnode_pb2.RoundRequest(manifest=to.log.manifest, samples=1)],
     "PNode/Serve": lambda to: [pnode_pb2.ServeRequest(manifest=to.log.manifest, lease_s=1)],
     "Seats/ClaimSeat": lambda to: [
@@ -301,8 +301,10 @@ HOPS: dict[str, Row] = {
         )
     ],
     "gradient": lambda to: [vnode_pb2.GradientRequest(id=to.next_step, vnode=FIRST_LAYER)],
-    "part": lambda to: [vnode_pb2.PartRequest(**to.term, part=FIRST_LAYER, tensors=[TENSOR])],
-    "parts": lambda to: [vnode_pb2.PartsRequest(id=to.next_step)],
+    "subgraph": lambda to: [
+        vnode_pb2.SubgraphRequest(**to.term, part=FIRST_LAYER, tensors=[TENSOR])
+    ],
+    "subgraphs": lambda to: [vnode_pb2.SubgraphsRequest(id=to.next_step)],
     "stated": lambda to: [vnode_pb2.StatedRequest(id=to.next_step, vnode=FIRST_LAYER)],
     "train": lambda to: [
         vnode_pb2.TrainRequest(
@@ -337,11 +339,13 @@ def gossip(to: Target) -> Iterator[Message]:
 PROTOCOLS: dict[str, Row] = {
     "/ipfs/id/1.0.0": lambda to: [common_pb2.Signed()],  # it has no request
     "/ipfs/id/push/1.0.0": lambda to: [common_pb2.Signed()],  # an empty `Identify`
-    "/ipfs/ping/1.0.0": lambda to: [line_pb2.EchoRequest(data=bytes(29))],  # 32 bytes if framed
+    "/ipfs/ping/1.0.0": lambda to: [
+        bandwidth_pb2.EchoRequest(data=bytes(29))
+    ],  # 32 bytes if framed
     "/p2pnet/gossip/1.0.0": gossip,
     "/p2pnet/kad/1.0.0": lookups,
     "/p2pnet/link/1": lambda to: [swarm_pb2.SwarmKey(swarm_id="0" * 32, secret="0" * 32)],
-    "/p2pnet/meet/1": lambda to: [reach_pb2.MeetRequest(id=bytes(16))],
+    "/p2pnet/meet/1": lambda to: [reach_pb2.DirectConnectionRequest(id=bytes(16))],
     "/p2pnet/reach/1": lambda to: [reach_pb2.ReachRequest()],
     "/p2pnet/record/1": lambda to: [
         KadBatch(messages=[each.SerializeToString() for each in lookups(to)[:-2]])

@@ -51,11 +51,11 @@ def tamper(
     monkeypatch.setattr(DilocoWorker, "round", changed)
 
 
-def resign(node: Node, signed: Any, edit: Callable[[pnode_pb2.Unit], object]) -> None:
+def resign(node: Node, signed: Any, edit: Callable[[pnode_pb2.UpdateReport], object]) -> None:
     if signed.payload:
-        unit = pnode_pb2.Unit.FromString(signed.payload)
-        edit(unit)
-        signed.CopyFrom(node.keypair.sign(keys.ROUND_UPDATE, unit.SerializeToString()))
+        report = pnode_pb2.UpdateReport.FromString(signed.payload)
+        edit(report)
+        signed.CopyFrom(node.keypair.sign(keys.ROUND_UPDATE, report.SerializeToString()))
 
 
 def once(work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:

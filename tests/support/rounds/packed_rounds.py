@@ -24,7 +24,7 @@ from p2pnet.v1 import common_pb2, pnode_pb2
 
 ROUND, BATCH, SAMPLES = 4, 2, 48
 NODES = [SPEC["nodes"][0], {**SPEC["nodes"][-1], "inputs": ["embed"]}]
-Rounds = list[dict[str, pnode_pb2.Unit]]
+Rounds = list[dict[str, pnode_pb2.UpdateReport]]
 
 
 def data(samples: int = SAMPLES) -> tuple[Any, Any]:
@@ -57,11 +57,14 @@ def committed(monkeypatch: pytest.MonkeyPatch) -> Rounds:
     found: Rounds = []
     finished = Journal.round_finished
 
-    def noted(self: Journal, step: int, units: Sequence[common_pb2.Signed]) -> None:
+    def noted(self: Journal, step: int, reports: Sequence[common_pb2.Signed]) -> None:
         found.append(
-            {peer_id_of(u.public_key): pnode_pb2.Unit.FromString(u.payload) for u in units}
+            {
+                peer_id_of(u.public_key): pnode_pb2.UpdateReport.FromString(u.payload)
+                for u in reports
+            }
         )
-        finished(self, step, units)
+        finished(self, step, reports)
 
     monkeypatch.setattr(Journal, "round_finished", noted)
     monkeypatch.setattr(audit, "ComputePool", InlineCompute)
@@ -70,8 +73,8 @@ def committed(monkeypatch: pytest.MonkeyPatch) -> Rounds:
 
 
 def positions_in(committed: Rounds) -> list[int]:
-    units = [unit for each in committed for unit in each.values()]
-    trained = (first(assignment_of(unit).positions, samples_of(unit)) for unit in units)
+    reports = [report for each in committed for report in each.values()]
+    trained = (first(assignment_of(report).positions, samples_of(report)) for report in reports)
     return sorted(at for positions in trained for each in positions for at in each)
 
 

@@ -44,8 +44,8 @@ def peers(number: int) -> dict[str, float]:
     return {f"p{each}": 0.0 for each in range(number)}
 
 
-def unit(assignment: Assignment, steps: int = 0) -> pnode_pb2.Unit:
-    return pnode_pb2.Unit(
+def report(assignment: Assignment, steps: int = 0) -> pnode_pb2.UpdateReport:
+    return pnode_pb2.UpdateReport(
         steps=steps or assignment.steps,
         samples=assignment.samples,
         assignment=assignment.to_proto(),

@@ -336,12 +336,12 @@ async def test_fault_is_located_by_losses_and_states_without_a_journal(
 
 async def test_only_commits_that_count_are_replayed(monkeypatch: pytest.MonkeyPatch) -> None:
     log = [
-        VerifiedEntry(LogEntry(claim=Claim(epoch=1, genesis=Genesis())), "a", ""),
-        VerifiedEntry(LogEntry(commit=Commit(epoch=1, step=3)), "a", ""),
-        VerifiedEntry(LogEntry(commit=Commit(epoch=1, step=6)), "a", ""),
-        VerifiedEntry(LogEntry(claim=Claim(epoch=2, from_step=3)), "b", ""),  # a rollback
-        VerifiedEntry(LogEntry(commit=Commit(epoch=1, step=9)), "a", "its term is over"),
-        VerifiedEntry(LogEntry(commit=Commit(epoch=2, step=5)), "b", ""),
+        VerifiedEntry(LogEntry(claim=Claim(term=1, genesis=Genesis())), "a", ""),
+        VerifiedEntry(LogEntry(commit=Commit(term=1, step=3)), "a", ""),
+        VerifiedEntry(LogEntry(commit=Commit(term=1, step=6)), "a", ""),
+        VerifiedEntry(LogEntry(claim=Claim(term=2, from_step=3)), "b", ""),  # a rollback
+        VerifiedEntry(LogEntry(commit=Commit(term=1, step=9)), "a", "its term is over"),
+        VerifiedEntry(LogEntry(commit=Commit(term=2, step=5)), "b", ""),
     ]
 
     async def read_log(*_: object) -> list[VerifiedEntry]:
@@ -352,6 +352,6 @@ async def test_only_commits_that_count_are_replayed(monkeypatch: pytest.MonkeyPa
     run: Any = SimpleNamespace(data=SimpleNamespace(network=handle))
     replayer = step_replayer.StepReplayer(run, small_graph(), InlineCompute())
     assert [commit.step for commit in await replayer.read_commits()] == [0, 3, 5]
-    log.append(VerifiedEntry(LogEntry(commit=Commit(epoch=2, step=8)), "", "a bad signature"))
+    log.append(VerifiedEntry(LogEntry(commit=Commit(term=2, step=8)), "", "a bad signature"))
     with pytest.raises(ForgedError, match="the log of small has a forged entry: a bad signature"):
         await replayer.read_commits()

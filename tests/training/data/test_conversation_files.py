@@ -27,9 +27,9 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.language.data.whole_samples import RecordEncoder
 from p2pnet.training import jobs
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import all_samples
 
 

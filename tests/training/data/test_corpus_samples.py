@@ -21,7 +21,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.spec import load_spec
 from p2pnet.language.text.documents import DocumentEncoder
 from p2pnet.rounds.host.round_samples import AssignedSamples, part_sizes
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.v1.records_pb2 import Dataset, Tokens
 
 
@@ -61,7 +61,7 @@ def test_stored_tokens_are_the_local_samples_whole_and_by_shard(session):
     local = asyncio.run(source.samples(session, PACKED))
 
     async def fetch(part):
-        return await session.get_blob("", dataset.about.parts[part])
+        return await session.get_blob("", dataset.about.shards[part])
 
     assert sum(part_sizes(dataset)) == 20 > 2 * max(part_sizes(dataset))
     assigned = AssignedSamples(PACKED, dataset, "")
@@ -70,7 +70,7 @@ def test_stored_tokens_are_the_local_samples_whole_and_by_shard(session):
         assert len(x) == size
         assert np.array_equal(x[:], assigned._select_part(part, local)[0][:])
     copy = asyncio.run(datasets.register_copy(session, OWNER, "copy", dataset, ["holder"]))
-    assert (copy.about.parts, copy.about.tokens) == (dataset.about.parts, dataset.about.tokens)
+    assert (copy.about.shards, copy.about.tokens) == (dataset.about.shards, dataset.about.tokens)
     assert copy.about.sources == dataset.about.sources
 
 
@@ -142,12 +142,12 @@ async def use_corpus(folder, megabytes):
     session, graph = SimpleNamespace(token_cache=folder), load_spec(SPEC | {"max_length": 512})
     x, y = await TrainingData(f"text:{folder / 'text'}").samples(session, graph)
     about = (await datasets.sign(OWNER, "", Samples(x, y), made_by("bytes"))).about
-    shards = token_shards.encode_shards(x.samples, len(about.parts))
+    shards = token_shards.encode_shards(x.samples, len(about.shards))
 
     async def fetch(number):
         return next(shards)
 
-    x, y, _ = await assemble(about, range(len(about.parts)), fetch)
+    x, y, _ = await assemble(about, range(len(about.shards)), fetch)
     assert sum((y >= 0).sum() for _, y in batches(x, y, 64, 0, 1)) == megabytes * 10**6
 
 

@@ -20,7 +20,7 @@ from scripted_model import config, tokenizer_files
 
 from p2pnet.cli import cli
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 
 @pytest.fixture

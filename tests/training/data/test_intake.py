@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pnet.errors import UsageError
-from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.intake import recognize, whole_dataset
+from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import BatchFunction, BatchIterable, TorchDataset
 
 pytestmark = pytest.mark.runs_on("asyncio")

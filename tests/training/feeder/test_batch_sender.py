@@ -63,7 +63,7 @@ class World:
         if code is None:
             return vnode_pb2.HopReply(), None
         name = common_pb2.RefusalCode.Name(code)
-        refusal = common_pb2.Refusal(code=name, detail="no, because", epoch=9)
+        refusal = common_pb2.Refusal(code=name, detail="no, because", term=9)
         return vnode_pb2.HopReply(refusal=refusal), None
 
     def trained(self) -> list[tuple[str, int, int, int]]:
@@ -184,7 +184,7 @@ async def test_obsolete_hops_are_cancelled(newer: str) -> None:
     await asyncio.sleep(1)
     assert world.in_flight == 3
     assert len(world.sent) == 6
-    assert world.sent[-1][1].id.epoch == out.term
+    assert world.sent[-1][1].id.term == out.term
     assert not world.failed
     await world.feeding.close()
 
@@ -215,7 +215,7 @@ async def test_unreachable_host_and_newer_term_are_reported() -> None:
         if host == "host-a":
             raise UnreachableError("gone")
         if host == "host-b":
-            return common_pb2.REFUSAL_CODE_STALE_EPOCH
+            return common_pb2.REFUSAL_CODE_STALE_TERM
         raise LocalError("the node is gone")
 
     world = World(answer)

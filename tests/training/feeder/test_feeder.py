@@ -60,17 +60,17 @@ AHEAD = FeederConfig(window=3, norms=2)
 
 
 def ready(term: int = 1, step: int = 0) -> pb.TrainEvent:
-    place = pnode_pb2.Location(vnode="v", host=f"host-{term}", epoch=term)
-    standby = pnode_pb2.Location(vnode="v", host="another", epoch=term, standby=True)
+    place = pnode_pb2.Location(vnode="v", host=f"host-{term}", term=term)
+    standby = pnode_pb2.Location(vnode="v", host="another", term=term, standby=True)
     return pb.TrainEvent(
-        ready=pb.TrainReady(epoch=term, step=step, locations=[place, standby], graph=b"g")
+        ready=pb.TrainReady(term=term, step=step, locations=[place, standby], graph=b"g")
     )
 
 
 def decided(step: int, term: int = 1) -> pb.TrainEvent:
     return pb.TrainEvent(
         decided=pb.StepDecided(
-            epoch=term, step=step, loss=step / 8, correct=step, samples=4, norm=step / 2
+            term=term, step=step, loss=step / 8, correct=step, samples=4, norm=step / 2
         )
     )
 
@@ -96,7 +96,7 @@ def refused(code: int, host: str = "") -> pb.TrainEvent:
     return pb.TrainEvent(refused=common_pb2.Refusal(code=name, detail="no, because", host=host))
 
 
-STALE = common_pb2.REFUSAL_CODE_STALE_EPOCH
+STALE = common_pb2.REFUSAL_CODE_STALE_TERM
 UNKNOWN = common_pb2.REFUSAL_CODE_UNKNOWN_NETWORK
 
 
@@ -362,7 +362,7 @@ def test_feed_failure_is_reported_once_and_only_for_steps_in_flight() -> None:
     assert not run.take(FeedFailed(1, 3, "h", "not out yet"))
     assert not run.take(FeedFailed(2, 2, "h", "of no epoch of ours"))
     failed = only(Send, run.take(FeedFailed(1, 2, "h", "gone"))).command.failed
-    assert (failed.epoch, failed.step, failed.host, failed.reason) == (1, 2, "h", "gone")
+    assert (failed.term, failed.step, failed.host, failed.reason) == (1, 2, "h", "gone")
 
 
 def test_newer_term_from_a_host_only_triggers_a_search() -> None:
@@ -767,7 +767,7 @@ class World:
             self.resume()
         elif command.HasField("end") and stream == self.begun:
             self.end = command.end.last_step
-        elif command.HasField("failed") and command.failed.epoch == self.term:
+        elif command.HasField("failed") and command.failed.term == self.term:
             self.claim(self.peer)
 
     def step(self) -> None:

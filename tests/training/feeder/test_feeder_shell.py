@@ -205,7 +205,7 @@ async def test_stall_is_reported_to_the_orchestrator(tmp_path: Path) -> None:
         session, network = await started(swarm)
 
         def lose(call: PendingCall) -> None:
-            if call.method == "Orchestrator/Report" and call.request.id.epoch == 1:
+            if call.method == "Orchestrator/Report" and call.request.id.term == 1:
                 raise UnreachableError("lost")
 
         swarm.before.append(lose)
@@ -478,6 +478,6 @@ async def test_decided_steps_are_not_refed_after_a_failure_with_replicas(tmp_pat
         assert (
             min(step_id.step for step_id in again if step_id.attempt) > 5 - small_graph().window + 1
         )
-        assert max(step_id.epoch for step_id in again) == 1
+        assert max(step_id.term for step_id in again) == 1
         assert not run.recoveries
         assert await digest_of_run(session, network, run) == plain(STEPS)[0]

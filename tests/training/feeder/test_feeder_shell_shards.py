@@ -150,7 +150,7 @@ async def test_slow_replica_gets_fewer_shards(tmp_path: Path) -> None:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, **shards)
         rows = (await session.status(network)).locations
-        slow = next(row.host for row in rows if list(row.lanes) == [0, 1])
+        slow = next(row.host for row in rows if list(row.shards) == [0, 1])
         compute: Any = swarm.nodes[slow].host.compute
         run = compute.run
 
@@ -163,7 +163,7 @@ async def test_slow_replica_gets_fewer_shards(tmp_path: Path) -> None:
         await ahead(training, 60)
 
         rows = (await session.status(network)).locations
-        assert {tuple(row.lanes) for row in rows if row.host == slow} == {(0,)}
+        assert {tuple(row.shards) for row in rows if row.host == slow} == {(0,)}
         assert not training.recoveries
         assert len(swarm.emitted("lanes_moved")) == 1
         digest = await digest_of_run(session, network, training)

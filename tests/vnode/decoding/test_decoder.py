@@ -56,7 +56,7 @@ def test_logprobs_are_computed_on_the_host() -> None:
     tokens = np.random.default_rng(7).integers(0, 256, 6)
     following = (*tokens[1:].tolist(), 0)
     turn = SessionChunk(
-        part(stage, tokens[None]), Session(), 0, TopLogits(likeliest=2, next=following)
+        part(stage, tokens[None]), Session(), 0, TopLogits(top_logprobs=2, next=following)
     )
     (result,) = hosted.decoder.do_continue(stage, ("out",), [turn])
     assert not isinstance(result, Failure)

@@ -35,7 +35,7 @@ async def test_steps_continue_while_every_disk_is_full(tmp_path: Path) -> None:
         assert (status.state, status.committed_step) == ("uncommitted", 0)
         assert "steps after 0 are not committed" in status.detail
         assert "no space for a state" in status.detail
-        assert status.epoch == 1, "nothing was placed anew for it"
+        assert status.term == 1, "nothing was placed anew for it"
         set_room(swarm, "abc", 1 << 30)
         x, y = batch(2 * SNAPSHOT_EVERY + 1)
         await run.step({"x": x}, y)
@@ -43,7 +43,7 @@ async def test_steps_continue_while_every_disk_is_full(tmp_path: Path) -> None:
         await run.close()
         status = await session.status(network)
         assert (status.state, status.detail) == ("ready", "")
-        assert status.epoch == 1
+        assert status.term == 1
         trained = await train(session, network, STEPS, first=2 * SNAPSHOT_EVERY + 2)
         assert trained.digest == plain(STEPS)[0]
 

@@ -65,7 +65,7 @@ async def test_host_signs_its_acceptances(tmp_path: Path) -> None:
         assert [allocation.vnode for allocation in reported] == ["fc1", "out"]
         for signed, allocation in zip(reply.acceptances, reported, strict=True):
             assert verify(ACCEPTANCE, signed) == allocation.host == swarm["a"].peer_id
-            assert (allocation.network_id, allocation.epoch, allocation.lease_s) == (NETWORK, 3, 60)
+            assert (allocation.network_id, allocation.term, allocation.lease_s) == (NETWORK, 3, 60)
             assert allocation.claimant == keypair_of(ORCHESTRATOR).peer_id
             assert allocation.manifest == manifest_of(GRAPH)
         again = await allocate(swarm, "a", GRAPH, ["fc1", "out"], term=3)
@@ -141,7 +141,7 @@ async def test_dropped_networks_free_their_memory(
         reply = await allocate(swarm, "a", graphs[2])
         assert reply.refusal.code == code("NO_MEMORY")
         for graph in graphs[:2]:
-            drop = pnode_pb2.DropRequest(network_id=network_of(graph), epoch=1)
+            drop = pnode_pb2.DropRequest(network_id=network_of(graph), term=1)
             await swarm.ask("a", drop, by=ORCHESTRATOR)
         for graph in graphs[2:]:
             assert not (await allocate(swarm, "a", graph)).HasField("refusal")
@@ -155,8 +155,8 @@ async def test_only_a_newer_term_replaces_an_allocation(tmp_path: Path) -> None:
         assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
         for by, term in ((ORCHESTRATOR, 1), (RIVAL, 1), (RIVAL, 2)):
             reply = await allocate(swarm, "a", GRAPH, term=term, by=by)
-            assert reply.refusal.code == code("STALE_EPOCH")
-            assert reply.refusal.epoch == 2
+            assert reply.refusal.code == code("STALE_TERM")
+            assert reply.refusal.term == 2
         assert swarm["a"].host.claimants() == [keypair_of(ORCHESTRATOR).peer_id]
         reply = await allocate(swarm, "a", GRAPH, ["out"], term=3, by=RIVAL)
         assert not reply.HasField("refusal")
@@ -180,11 +180,11 @@ async def test_newer_of_two_concurrent_allocations_wins(
         order = [1, 0] if newer_first else [0, 1]
         answers = dict(zip(order, await asyncio.gather(*(calls[at] for at in order)), strict=True))
         refused = answers[0].refusal
-        assert (refused.code, refused.epoch) == (code("STALE_EPOCH"), 3)
+        assert (refused.code, refused.term) == (code("STALE_TERM"), 3)
         reported = [
             records_pb2.Allocation.FromString(signed.payload) for signed in answers[1].acceptances
         ]
-        assert {(allocation.epoch, allocation.claimant) for allocation in reported} == {
+        assert {(allocation.term, allocation.claimant) for allocation in reported} == {
             (3, keypair_of(claimant).peer_id)
         }
         assert swarm["a"].host.usage.vnodes == 6
@@ -204,7 +204,7 @@ async def test_other_threads_read_only_immutable_data(
             patched.setattr(host._hosted, "_present", Changing())
             assert host.claimants() == [keypair_of(ORCHESTRATOR).peer_id]
             assert host.usage.vnodes == 6
-        drop = pnode_pb2.DropRequest(network_id=NETWORK, epoch=1)
+        drop = pnode_pb2.DropRequest(network_id=NETWORK, term=1)
         await swarm.ask("a", drop, by=ORCHESTRATOR)
         assert host.claimants() == []
 
@@ -215,23 +215,23 @@ async def test_only_the_claimant_may_make_orchestrator_calls(
     tmp_path: Path, method: str, by: str
 ) -> None:
     calls: dict[str, Any] = {
-        "Heartbeat": pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=2, lease_s=60),
-        "Save": vnode_pb2.SaveRequest(network_id=NETWORK, epoch=2, vnodes=["fc1"]),
-        "Load": vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2),
-        "Drop": pnode_pb2.DropRequest(network_id=NETWORK, epoch=9),
+        "Heartbeat": pnode_pb2.HeartbeatRequest(network_id=NETWORK, term=2, lease_s=60),
+        "Save": vnode_pb2.SaveRequest(network_id=NETWORK, term=2, vnodes=["fc1"]),
+        "Load": vnode_pb2.LoadRequest(network_id=NETWORK, term=2),
+        "Drop": pnode_pb2.DropRequest(network_id=NETWORK, term=9),
     }
 
     async with MemorySwarm(tmp_path, "a") as swarm:
         await allocate(swarm, "a", GRAPH, term=2)
         reply = await swarm.ask("a", calls[method], by=by)
-        assert reply.refusal.code == code("STALE_EPOCH")
-        assert reply.refusal.epoch == 2
+        assert reply.refusal.code == code("STALE_TERM")
+        assert reply.refusal.term == 2
         assert swarm["a"].host.usage.vnodes == 6
         reply = await swarm.ask("a", calls[method], by=ORCHESTRATOR)
         assert not reply.HasField("refusal")
 
 
-@pytest.mark.parametrize(("term", "expected"), [(1, "STALE_EPOCH"), (3, "UNKNOWN_EPOCH")])
+@pytest.mark.parametrize(("term", "expected"), [(1, "STALE_TERM"), (3, "UNKNOWN_TERM")])
 async def test_message_of_another_term_is_refused_with_the_current_term(
     tmp_path: Path, term: int, expected: str
 ) -> None:
@@ -239,19 +239,19 @@ async def test_message_of_another_term_is_refused_with_the_current_term(
         await allocate(swarm, "a", GRAPH, term=2)
         train = training_input(GRAPH, "fc1", "x", batch(1)[0], term=term)
         reply, _ = await swarm.ask_hop("a", *train)
-        assert (reply.refusal.code, reply.refusal.epoch) == (code(expected), 2)
-        forward = vnode_pb2.ForwardRequest(network_id=NETWORK, epoch=term, vnode="fc1")
+        assert (reply.refusal.code, reply.refusal.term) == (code(expected), 2)
+        forward = vnode_pb2.ForwardRequest(network_id=NETWORK, term=term, vnode="fc1")
         reply, _ = await swarm.ask_hop("a", forward)
-        assert (reply.refusal.code, reply.refusal.epoch) == (code(expected), 2)
-        collect = vnode_pb2.CollectRequest(network_id=NETWORK, epoch=term, vnode="out")
+        assert (reply.refusal.code, reply.refusal.term) == (code(expected), 2)
+        collect = vnode_pb2.CollectRequest(network_id=NETWORK, term=term, vnode="out")
         collected, _ = await swarm.ask_hop("a", collect)
-        assert (collected.refusal.code, collected.refusal.epoch) == (code(expected), 2)
-        save = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=term, vnodes=["fc1"])
+        assert (collected.refusal.code, collected.refusal.term) == (code(expected), 2)
+        save = vnode_pb2.SaveRequest(network_id=NETWORK, term=term, vnodes=["fc1"])
         saved = await swarm.ask("a", save, by=ORCHESTRATOR)
-        assert (saved.refusal.code, saved.refusal.epoch) == (code(expected), 2)
-        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=term, lease_s=60)
+        assert (saved.refusal.code, saved.refusal.term) == (code(expected), 2)
+        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, term=term, lease_s=60)
         beaten = await swarm.ask("a", beat, by=ORCHESTRATOR)
-        assert (beaten.refusal.code, beaten.refusal.epoch) == (code(expected), 2)
+        assert (beaten.refusal.code, beaten.refusal.term) == (code(expected), 2)
 
 
 async def test_expired_lease_stops_all_work(tmp_path: Path) -> None:
@@ -264,7 +264,7 @@ async def test_expired_lease_stops_all_work(tmp_path: Path) -> None:
             reply, _ = await swarm.ask_hop("a", *request)
             return reply.refusal
 
-        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=1, lease_s=10)
+        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, term=1, lease_s=10)
         for _ in range(3):
             await asyncio.sleep(8)
             assert (await refusal_now()).code == 0
@@ -306,7 +306,7 @@ async def test_call_for_a_moved_vnode_is_redirected(
             assert reply.refusal.code == code("NOT_HOSTED")
             return reply.refusal
 
-        ids: Mapping[str, Any] = {"network_id": NETWORK, "epoch": 1, "vnode": "out"}
+        ids: Mapping[str, Any] = {"network_id": NETWORK, "term": 1, "vnode": "out"}
         calls = (
             training_input(GRAPH, "out", "skip", batch(1)[0]),
             (vnode_pb2.ForwardRequest(**ids),),
@@ -321,7 +321,7 @@ async def test_call_for_a_moved_vnode_is_redirected(
         await publish(swarm, reply.acceptances[0], term=1)
         for call in calls:  # known from the DHT
             refused = await refused_by("a", *call)
-            assert (refused.host, refused.epoch) == (swarm["b"].peer_id, 1)
+            assert (refused.host, refused.term) == (swarm["b"].peer_id, 1)
         swarm.dht_answers = False
         assert bool((await refused_by("a", *calls[0])).host) == is_kept
 
@@ -369,7 +369,7 @@ BAD: dict[str, dict[str, Any]] = {
     "slot": {"slot": 1},
     "unknown source": {"source": "z", "slot": 0},
     "another source": {"source": "fc1", "slot": 0, "array": X},
-    "micro-batch": {"id": vnode_pb2.StepId(network_id=NETWORK, epoch=1, step=1, micro_batch=1)},
+    "micro-batch": {"id": vnode_pb2.StepId(network_id=NETWORK, term=1, step=1, micro_batch=1)},
     "a step decided that was never reported": {"decided_step": 7},
 }
 
@@ -407,7 +407,7 @@ async def trained_alone(swarm: MemorySwarm, steps: int) -> str:
 
 
 async def saved(swarm: MemorySwarm, step: int) -> vnode_pb2.SaveReply:
-    request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=step, vnodes=ORDER)
+    request = vnode_pb2.SaveRequest(network_id=NETWORK, term=1, step=step, vnodes=ORDER)
     async with asyncio.timeout(30):
         while True:  # an unfinished step is refused as "not reported"
             reply = await swarm.ask("a", request, by=ORCHESTRATOR)
@@ -426,11 +426,11 @@ async def test_past_and_future_states_are_not_saved(tmp_path: Path) -> None:
         await place(swarm, GRAPH, EVERYWHERE_A)
         assert await trained_alone(swarm, 2) == plain(2)[0]
         for step, why in ((1, "no longer has the state"), (3, "has not reported step 3")):
-            request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=step, vnodes=["fc1"])
+            request = vnode_pb2.SaveRequest(network_id=NETWORK, term=1, step=step, vnodes=["fc1"])
             reply = await swarm.ask("a", request, by=ORCHESTRATOR)
             assert reply.refusal.code == code("BAD_REQUEST")
             assert why in reply.refusal.detail
-        request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=2, vnodes=["nobody"])
+        request = vnode_pb2.SaveRequest(network_id=NETWORK, term=1, step=2, vnodes=["nobody"])
         reply = await swarm.ask("a", request, by=ORCHESTRATOR)
         assert reply.refusal.code == code("BAD_REQUEST")
 
@@ -442,24 +442,24 @@ async def test_host_continues_from_the_given_states(tmp_path: Path) -> None:
         states = dict((await saved(swarm, 2)).states)
         reply = await allocate(swarm, "b", GRAPH, term=2, step=2, states=states)
         assert not reply.HasField("refusal")
-        load = vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2, step=2, states=states)
+        load = vnode_pb2.LoadRequest(network_id=NETWORK, term=2, step=2, states=states)
         loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert not loaded.HasField("refusal"), loaded.refusal
-        request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=2, step=2, vnodes=ORDER)
+        request = vnode_pb2.SaveRequest(network_id=NETWORK, term=2, step=2, vnodes=ORDER)
         again = await swarm.ask("b", request, by=ORCHESTRATOR)
         for vnode in ORDER:
             assert again.states[vnode].digest == states[vnode].digest
 
         # A state from another step is rejected.
         reply = await allocate(swarm, "b", GRAPH, ["fc1"], term=3, step=5, states=states)
-        load.epoch, load.step = 3, 5
+        load.term, load.step = 3, 5
         for vnode in ORDER[1:]:
             del load.states[vnode]
         loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert loaded.refusal.code == code("FAILED")
         assert "after step 2, not 5" in loaded.refusal.detail
         described = await swarm.ask("b", pnode_pb2.DescribeRequest())
-        assert [(row.vnode, row.epoch) for row in described.vnodes] == [("fc1", 3)]
+        assert [(row.vnode, row.term) for row in described.vnodes] == [("fc1", 3)]
         assert "after step 2, not 5" in described.vnodes[0].error
 
 
@@ -468,7 +468,7 @@ async def test_drop_applies_to_its_term_and_older_ones(tmp_path: Path) -> None:
         await allocate(swarm, "a", GRAPH, term=5)
 
         async def drop(term: int, *vnodes: str) -> int:
-            request = pnode_pb2.DropRequest(network_id=NETWORK, epoch=term, vnodes=vnodes)
+            request = pnode_pb2.DropRequest(network_id=NETWORK, term=term, vnodes=vnodes)
             reply = await swarm.ask("a", request, by=ORCHESTRATOR)
             assert not reply.HasField("refusal")
             return swarm["a"].host.usage.vnodes
@@ -483,13 +483,13 @@ async def test_health_and_first_contact(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await allocate(swarm, "a", GRAPH, ["fc1", "out"])
         health = await swarm.ask("a", vnode_pb2.HealthRequest(network_id=NETWORK))
-        assert [(row.vnode, row.epoch, row.step, row.instantiated) for row in health.vnodes] == [
+        assert [(row.vnode, row.term, row.step, row.instantiated) for row in health.vnodes] == [
             ("fc1", 1, 0, False),
             ("out", 1, 0, False),
         ]
-        request = pnode_pb2.RegisterRequest(advert=swarm["b"].member_record())
+        request = pnode_pb2.RegisterRequest(member_record=swarm["b"].member_record())
         reply = await swarm.ask("a", request, by="b")
-        assert reply.advert == swarm["a"].member_record()
+        assert reply.member_record == swarm["a"].member_record()
         with pytest.raises(RefusedError):  # another peer's record
             await swarm.ask("a", request, by="c")
 
@@ -505,7 +505,7 @@ async def test_host_that_fails_to_start_vnodes_refuses_and_recovers(
             assert "by zero" in reply.refusal.detail
         assert "internal error while hosting" in caplog.text
         assert swarm["a"].host.usage == Usage(0, 0)
-        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=1, lease_s=10)
+        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, term=1, lease_s=10)
         reported = await swarm.ask("a", beat, by=ORCHESTRATOR)
         assert reported.refusal.code == code("NOT_HOSTED")
         assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
@@ -533,7 +533,7 @@ async def test_restarted_host_refuses_older_claims(tmp_path: Path) -> None:
         assert swarm["b"].host.usage.vnodes == 0
         swarm.kill(swarm["a"].peer_id)  # the only log replica, so the log is unreadable
         reply = await allocate(swarm, "b", GRAPH, term=1, by=RIVAL)
-        assert (reply.refusal.code, reply.refusal.epoch) == (code("STALE_EPOCH"), 2)
+        assert (reply.refusal.code, reply.refusal.term) == (code("STALE_TERM"), 2)
 
 
 async def test_unreadable_log_is_retried(tmp_path: Path) -> None:
@@ -587,13 +587,13 @@ async def test_host_prefetches_before_its_allocation(tmp_path: Path) -> None:
         swarm.sent_calls.clear()
         reply = await allocate(swarm, "b", GRAPH, term=2, step=1, states=states)
         assert not reply.HasField("refusal")
-        load = vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2, step=1, states=states)
+        load = vnode_pb2.LoadRequest(network_id=NETWORK, term=2, step=1, states=states)
         loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert not loaded.HasField("refusal"), loaded.refusal
         # The next claim, which leaves the VNodes in place, fetches nothing either.
         reply = await allocate(swarm, "b", GRAPH, term=3, step=1, states=states)
         assert not reply.HasField("refusal")
-        load.epoch = 3
+        load.term = 3
         loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert not loaded.HasField("refusal"), loaded.refusal
         assert not [call for call in swarm.sent_calls if call.method == "Blob/Get"]
@@ -658,7 +658,7 @@ async def test_only_the_orchestrator_can_release_states(
 
         assert await retain("stranger", None) == code("NOT_GRANTED")
         assert await retain("stranger", newer) == code("NOT_GRANTED")
-        assert await retain(RIVAL, older) == code("STALE_EPOCH")
+        assert await retain(RIVAL, older) == code("STALE_TERM")
         assert swarm["b"].store.has(sha256(b"a state").hex())
         assert await retain(ORCHESTRATOR, newer) == 0
         assert not swarm["b"].store.has(sha256(b"a state").hex())

@@ -68,9 +68,9 @@ async def test_failing_component_is_reported_and_waits_for_a_new_term(
         await swarm.until(lambda: reports(swarm))
         [reported] = reports(swarm)
         assert reported.vnode == "fc1"  # the first of the stage
-        assert reported.trouble.reason == "RuntimeError: the adder caught fire"
-        assert not reported.trouble.bad_input
-        assert reported.trouble.host == ""
+        assert reported.failure.reason == "RuntimeError: the adder caught fire"
+        assert not reported.failure.bad_input
+        assert reported.failure.host == ""
         request = training_input(GRAPH, "loss", "y", batch(2)[1], step=1)
         reply, _ = await swarm.ask_hop("a", *request)
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_FAILED
@@ -128,8 +128,8 @@ async def test_unreachable_host_is_reported_to_the_orchestrator(tmp_path: Path) 
         await swarm.until(lambda: reports(swarm))
         [reported] = reports(swarm)
         assert reported.vnode == "fc1"
-        assert reported.trouble.host == swarm["c"].peer_id
-        assert reported.trouble.reason.startswith("act: ")
+        assert reported.failure.host == swarm["c"].peer_id
+        assert reported.failure.reason.startswith("act: ")
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
@@ -168,7 +168,7 @@ async def test_concurrent_saves_get_the_same_state(tmp_path: Path) -> None:
         await place(swarm, GRAPH, HERE, by="b")
         await feed(swarm, GRAPH, HERE, batch(1))
         await swarm.until(lambda: len(reports(swarm)) == 1)
-        request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=1, vnodes=ORDER)
+        request = vnode_pb2.SaveRequest(network_id=NETWORK, term=1, step=1, vnodes=ORDER)
         one, two = await asyncio.gather(*(swarm.ask("a", request, by="b") for _ in "ab"))
         assert not one.HasField("refusal"), one.refusal
         assert dict(one.states) == dict(two.states)
@@ -229,7 +229,7 @@ REFUSED_BY_HEAD = {
     "another place": with_header(slot=1),
     "another direction": with_header(direction=vnode_pb2.DIRECTION_BACKWARD),
     "a micro-batch too many": with_header(
-        id=vnode_pb2.StepId(network_id=NETWORK, epoch=1, step=1, micro_batch=1)
+        id=vnode_pb2.StepId(network_id=NETWORK, term=1, step=1, micro_batch=1)
     ),
     "a step too far ahead": with_header(step=9, decided_step=0),
     "decided too early": with_header(decided_step=1),
@@ -318,17 +318,17 @@ async def test_pending_save_fails_when_its_term_ends(
             return await real(fn, *args)
 
         monkeypatch.setattr(compute, "run", run)
-        request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=1, vnodes=["fc1"])
+        request = vnode_pb2.SaveRequest(network_id=NETWORK, term=1, step=1, vnodes=["fc1"])
         saving = [asyncio.ensure_future(swarm.ask("a", request, by="b")) for _ in range(2)]
         await asked.wait()
         began = swarm.loop.time()
         if how == "dropped":
-            drop = pnode_pb2.DropRequest(network_id=NETWORK, epoch=1)
+            drop = pnode_pb2.DropRequest(network_id=NETWORK, term=1)
             await swarm.ask("a", drop, by="b")
         else:
             await place(swarm, GRAPH, HERE, by="b", term=2)
         for reply in await asyncio.gather(*saving):
-            assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
+            assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_TERM
             assert "term 1 of small has ended" in reply.refusal.detail
         assert swarm.loop.time() < began + 1
 
@@ -364,7 +364,7 @@ async def test_error_messages_are_truncated(
         await swarm.until(lambda: reports(swarm))
         described = await swarm.ask("a", pnode_pb2.DescribeRequest())
         [error] = [row.error for row in described.vnodes if row.error]
-        assert error == reports(swarm)[0].trouble.reason
+        assert error == reports(swarm)[0].failure.reason
         assert len(error) == REASON_CHARS_MAX
 
 

@@ -37,7 +37,7 @@ async def test_paused_host_stores_decided_steps_and_computes_no_more(tmp_path: P
         await feed(swarm, GRAPH, HERE, batch(2), step=2)
         await asyncio.sleep(5)
         assert reported(swarm) == [1]
-        request = vnode_pb2.SaveRequest(network_id=network_of(GRAPH), epoch=1, step=1, vnodes=ORDER)
+        request = vnode_pb2.SaveRequest(network_id=network_of(GRAPH), term=1, step=1, vnodes=ORDER)
         saved = await swarm.ask("a", request, by=ORCHESTRATOR)
         assert not saved.HasField("refusal"), saved.refusal
         weights: dict[str, Any] = {}

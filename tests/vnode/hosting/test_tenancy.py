@@ -65,7 +65,7 @@ def signed_again(
 
 def renumbered(claim: common_pb2.Signed, term: int) -> common_pb2.Signed:
     def change(entry: log_pb2.LogEntry) -> None:
-        entry.claim.epoch = term
+        entry.claim.term = term
 
     return signed_again(claim, "boss", change)
 
@@ -84,7 +84,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
     "fewer VNodes than the claim says": ({"vnodes": VNODES[1:]}, "BAD_REQUEST"),
     "no lease": ({"lease_s": 0}, "BAD_REQUEST"),
     "a lease for ever": ({"lease_s": 10**6}, "BAD_REQUEST"),
-    "another epoch than the claim's": ({"epoch": 2}, "BAD_REQUEST"),
+    "another epoch than the claim's": ({"term": 2}, "BAD_REQUEST"),
     "no claim": ({"claim": common_pb2.Signed()}, "BAD_REQUEST"),
     "another network's claim": ({"claim": OTHER_CLAIM}, "BAD_REQUEST"),
     "another network's manifest": ({"manifest": OTHER.manifest}, "BAD_REQUEST"),
@@ -205,16 +205,16 @@ def test_claim_that_is_not_in_the_log_is_refused() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     claim = log.proposal("boss", HERE)  # never decided
-    assert rig.code(rig.allocate(log, claim)) == "UNKNOWN_EPOCH"
+    assert rig.code(rig.allocate(log, claim)) == "UNKNOWN_TERM"
     assert not rig.disk
     log.add(claim)
     assert rig.code(rig.allocate(log, claim)) == ""
     # A skipped term: in the next slot, in a taken slot, and far ahead.
     jump = renumbered(log.proposal("boss", HERE), 7)
-    assert rig.code(rig.allocate(log, jump)) == "UNKNOWN_EPOCH"
-    assert rig.code(rig.allocate(log, renumbered(claim, 7))) == "UNKNOWN_EPOCH"
+    assert rig.code(rig.allocate(log, jump)) == "UNKNOWN_TERM"
+    assert rig.code(rig.allocate(log, renumbered(claim, 7))) == "UNKNOWN_TERM"
     assert rig.hosted() == [(keypair_of("boss").peer_id, 1)], "it lives on"
-    assert called(rig, log, 7)[0] == "UNKNOWN_EPOCH"
+    assert called(rig, log, 7)[0] == "UNKNOWN_TERM"
 
 
 def test_loser_of_a_race_for_a_term_is_refused() -> None:
@@ -222,10 +222,10 @@ def test_loser_of_a_race_for_a_term_is_refused() -> None:
     lost = log.proposal("rival", HERE)
     rig = Rig(log)
     won = log.claim("boss", HERE)
-    assert rig.code(rig.allocate(log, lost, "rival")) == "STALE_EPOCH"
+    assert rig.code(rig.allocate(log, lost, "rival")) == "STALE_TERM"
     assert not rig.core.tenants()
     assert rig.code(rig.allocate(log, won)) == ""
-    assert rig.code(rig.allocate(log, lost, "rival")) == "STALE_EPOCH"
+    assert rig.code(rig.allocate(log, lost, "rival")) == "STALE_TERM"
     assert rig.hosted() == [(keypair_of("boss").peer_id, 1)]
 
 
@@ -241,7 +241,7 @@ def test_replayed_claim_is_refused(restarts: bool) -> None:
         rig.restart()
         rig.logs.clear()  # the log is not needed
     ask = rig.allocate(log, first, "rival")
-    assert rig.code(ask) == "STALE_EPOCH"
+    assert rig.code(ask) == "STALE_TERM"
     refusal = rig.replies[ask]
     assert refusal is not None
     assert refusal.epoch == 2
@@ -268,7 +268,7 @@ def test_former_host_remembers_the_network_after_a_restart() -> None:
     assert rig.core.claims() == [(claim, False)]
     rig.restart()
     assert rig.core.claims() == [(claim, False)]
-    assert called(rig, log, 0) == ("STALE_EPOCH", 1, keypair_of(ME).peer_id)
+    assert called(rig, log, 0) == ("STALE_TERM", 1, keypair_of(ME).peer_id)
     assert dump(rig.core) == rig.disk
     # It does so until a newer claim moves all VNodes elsewhere.
     newer = log.claim("rival", AWAY)
@@ -279,7 +279,7 @@ def test_former_host_remembers_the_network_after_a_restart() -> None:
     assert rig.core.claims() == []
     rig.restart()
     assert rig.core.claims() == []
-    assert called(rig, log, 1) == ("STALE_EPOCH", 2, keypair_of("other").peer_id)
+    assert called(rig, log, 1) == ("STALE_TERM", 2, keypair_of("other").peer_id)
 
 
 def test_very_large_claim_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -333,7 +333,7 @@ def test_damaged_record_is_ignored() -> None:
         core = Tenancy.load(rig.limits, {log.network_id: damaged, "nonsense": data})
         assert not dump(core)
     rig.restart()
-    assert rig.code(rig.allocate(log, first, "rival")) == "STALE_EPOCH", "the log tells"
+    assert rig.code(rig.allocate(log, first, "rival")) == "STALE_TERM", "the log tells"
 
 
 def test_unreadable_or_invalid_log_makes_the_host_busy() -> None:
@@ -406,7 +406,7 @@ def test_chunked_log_is_trusted_only_when_complete() -> None:
     read = rig.reads.pop()
     rig.do(LogRead(read.network_id, log.entries[13:]))
     assert rig.code(ask) == ""
-    assert rig.code(replayed) == "STALE_EPOCH"
+    assert rig.code(replayed) == "STALE_TERM"
     assert rig.code(shown) == "", "he is the newest claimant, too"
     assert rig.hosted() == [(keypair_of("boss").peer_id, 3)]
 
@@ -421,7 +421,7 @@ def test_replay_is_refused_when_a_chunked_read_fails() -> None:
     assert rig.code(ask) == "BUSY"
     ask = rig.allocate(log, old)
     assert [read.from_slot for read in rig.reads] == [4], "it goes on from there"
-    assert rig.code(ask) == "STALE_EPOCH"
+    assert rig.code(ask) == "STALE_TERM"
 
 
 def test_callers_time_out_while_a_long_log_is_still_read() -> None:
@@ -454,7 +454,7 @@ def test_records_of_unhosted_networks_are_bounded() -> None:
     rig = Rig(*logs)
     for log in logs:
         log.claim("boss", HERE)
-        assert rig.code(rig.allocate(log, renumbered(log.entries[0], 2))) == "UNKNOWN_EPOCH"
+        assert rig.code(rig.allocate(log, renumbered(log.entries[0], 2))) == "UNKNOWN_TERM"
     known = [rig.core.position(log.network_id) is not None for log in logs]
     assert known == [False] + [True] * UNHOSTED_MAX
     assert not rig.disk
@@ -508,7 +508,7 @@ def test_rival_claims_during_one_log_read() -> None:
         asks = {by: rig.allocate(log, claim, by) for claim, by in order}
         assert len(rig.reads) == 1
         rig.answer_reads()
-        assert rig.code(asks["boss"]) == "STALE_EPOCH"
+        assert rig.code(asks["boss"]) == "STALE_TERM"
         assert rig.code(asks["rival"]) == ""
         assert rig.hosted() == [(keypair_of("rival").peer_id, 2)]
 
@@ -547,7 +547,7 @@ def beat(
     rig: Rig, log: Log, term: int, by: str = "boss", lease_s: int = 10, every_s: int = 0
 ) -> str:
     request = pnode_pb2.HeartbeatRequest(
-        network_id=log.network_id, epoch=term, lease_s=lease_s, every_s=every_s
+        network_id=log.network_id, term=term, lease_s=lease_s, every_s=every_s
     )
     return rig.code(rig.ask(lambda ask: Asked(ask, keypair_of(by).peer_id, request)))
 
@@ -565,11 +565,11 @@ def test_network_removed_from_the_service_is_dropped_at_the_next_heartbeat() -> 
     assert beat(rig, log, 1) == "NOT_IN_SERVICE"
     assert isinstance(rig.effects[-2], End)
     assert not rig.core.tenants()
-    assert beat(rig, log, 1, by="stranger") == "STALE_EPOCH"
+    assert beat(rig, log, 1, by="stranger") == "STALE_TERM"
 
 
 def drop(rig: Rig, log: Log, term: int, *vnodes: str, by: str = "boss") -> str:
-    request = pnode_pb2.DropRequest(network_id=log.network_id, epoch=term, vnodes=vnodes)
+    request = pnode_pb2.DropRequest(network_id=log.network_id, term=term, vnodes=vnodes)
     return rig.code(rig.ask(lambda ask: Asked(ask, keypair_of(by).peer_id, request)))
 
 
@@ -590,9 +590,9 @@ def test_lease_expires_and_orphans_are_dropped() -> None:
     assert rig.code(rig.allocate(log, claim)) == ""
     rig.now += 9
     assert called(rig, log, 1) == ("", 0, "")
-    assert beat(rig, log, 1, by="rival") == "STALE_EPOCH"
-    assert beat(rig, log, 0) == "STALE_EPOCH"
-    assert beat(rig, log, 2) == "UNKNOWN_EPOCH"
+    assert beat(rig, log, 1, by="rival") == "STALE_TERM"
+    assert beat(rig, log, 0) == "STALE_TERM"
+    assert beat(rig, log, 2) == "UNKNOWN_TERM"
     assert beat(rig, log, 1) == ""
     rig.now += 10
     assert called(rig, log, 1) == ("", 0, "")
@@ -648,7 +648,7 @@ def test_host_without_heartbeats_checks_the_log_for_a_newer_claim() -> None:
     rig.answer_reads()
     assert rig.effects[-2] == End(log.network_id, ("out",))
     assert isinstance(rig.effects[-1], Persist)
-    assert called(rig, log, 3, "out") == ("STALE_EPOCH", 4, keypair_of("other").peer_id)
+    assert called(rig, log, 3, "out") == ("STALE_TERM", 4, keypair_of("other").peer_id)
     assert rig.core.deadline() is None
 
 
@@ -660,8 +660,8 @@ def test_drop_requests() -> None:
     claim = log.claim("boss", HERE)
     assert rig.code(rig.allocate(log, claim)) == ""
     assert drop(rig, log, 1) == "", "a message that was long on its way"
-    assert drop(rig, log, 1, by="rival") == "STALE_EPOCH"
-    assert drop(rig, log, 2, by="rival") == "STALE_EPOCH", "the log was asked"
+    assert drop(rig, log, 1, by="rival") == "STALE_TERM"
+    assert drop(rig, log, 2, by="rival") == "STALE_TERM", "the log was asked"
     assert called(rig, log, 2) == ("", 0, "")
     assert drop(rig, log, 2, "fc1") == ""
     assert called(rig, log, 2)[0] == "NOT_HOSTED"
@@ -681,9 +681,9 @@ def test_new_claimant_releases_the_old_host_which_redirects_callers() -> None:
     assert drop(rig, log, 1, by="rival") == ""
     assert not rig.core.tenants()
     there = keypair_of("other").peer_id
-    assert called(rig, log, 1) == ("STALE_EPOCH", 2, there)
+    assert called(rig, log, 1) == ("STALE_TERM", 2, there)
     assert called(rig, log, 2) == ("NOT_HOSTED", 2, there)
-    assert beat(rig, log, 1) == "STALE_EPOCH"
+    assert beat(rig, log, 1) == "STALE_TERM"
     kept = Tenancy.load(rig.limits, rig.disk).position(log.network_id)
     assert kept is not None
     assert kept.term == 2, "and it remembers"
@@ -699,9 +699,9 @@ def test_presented_claim_is_checked_against_the_log() -> None:
         return rig.code(rig.ask(lambda ask: Asked(ask, me, ClaimPresented(log.network_id, claim))))
 
     assert shown("rival", new) == ""
-    assert shown("boss", old) == "STALE_EPOCH"
+    assert shown("boss", old) == "STALE_TERM"
     assert shown("boss", new) == "NOT_GRANTED"
-    assert shown("boss", log.proposal("boss", AWAY)) == "UNKNOWN_EPOCH"
+    assert shown("boss", log.proposal("boss", AWAY)) == "UNKNOWN_TERM"
     assert shown("stranger", log.proposal("stranger", AWAY)) == "NOT_GRANTED"
     assert shown("rival", OTHER_CLAIM) == "NOT_GRANTED"
     assert not rig.disk
@@ -742,8 +742,8 @@ def schedule(seed: int) -> Sequence[str]:
         for tenant in tenants:
             assert accepted.setdefault(tenant.term, tenant.claimant) == tenant.claimant
             entry = log_pb2.LogEntry.FromString(log.history.entries[0].payload)
-            assert entry.claim.epoch == 1
-            decided = {claim.epoch: claim.orchestrator for _, claim in log.history.claims}
+            assert entry.claim.term == 1
+            decided = {claim.term: claim.orchestrator for _, claim in log.history.claims}
             assert decided.get(tenant.term) == tenant.claimant, "not what the log says"
             assert tenant.term >= newest, "an older epoch came back"
             newest = tenant.term

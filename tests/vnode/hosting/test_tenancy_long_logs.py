@@ -72,12 +72,12 @@ async def start_slow_replica(
             proofs=proofs[at : at + BATCH_ENTRIES],
         )
         await swarm.ask(LOG_REPLICA, request, by=ORCHESTRATOR)
-    swarm.latency_s = lambda call: page_s if call.method == "Keeper/ReadLog" else 0.001
+    swarm.latency_s = lambda call: page_s if call.method == "LogReplica/ReadLog" else 0.001
     swarm.sent_calls.clear()
 
 
 def pages(swarm: MemorySwarm) -> int:
-    return sum(call.method == "Keeper/ReadLog" for call in swarm.sent_calls)
+    return sum(call.method == "LogReplica/ReadLog" for call in swarm.sent_calls)
 
 
 @pytest.mark.more

@@ -121,7 +121,7 @@ def forward(
     head, payload = encode(array)
     fields: dict[str, Any] = {
         "network_id": NETWORK,
-        "epoch": 1,
+        "term": 1,
         "request_id": request_id,
         "vnode": vnode,
         "source": source,
@@ -142,7 +142,7 @@ async def collect(
     swarm: MemorySwarm, name: str, request_id: bytes, timeout_s: float = 5.0, *, term: int = 1
 ) -> tuple[vnode_pb2.HopReply, memoryview | None]:
     request = vnode_pb2.CollectRequest(
-        network_id=NETWORK, epoch=term, request_id=request_id, vnode="out"
+        network_id=NETWORK, term=term, request_id=request_id, vnode="out"
     )
     return await swarm.ask_hop(name, request, timeout_s=timeout_s)
 
@@ -352,9 +352,9 @@ async def test_request_follows_moved_vnodes(tmp_path: Path) -> None:
         assert (await give(swarm, "a", forward("fc1", "x", x, b"id"))).code == 0
         there = forward("skip", "x", x, b"id")
         refused = await give(swarm, "b", there)
-        assert refused.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
-        assert (refused.host, refused.epoch) == (swarm["b"].peer_id, 2)
-        there[0].epoch = 2
+        assert refused.code == common_pb2.REFUSAL_CODE_STALE_TERM
+        assert (refused.host, refused.term) == (swarm["b"].peer_id, 2)
+        there[0].term = 2
         assert (await give(swarm, "b", there)).code == 0
         assert is_right(await collect(swarm, "d", b"id", term=2), x)
 

@@ -56,7 +56,8 @@ def test_host_samples_like_its_caller(words: int, how: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "wrong",
     [{"tokens": 0}, {"temperature": np.nan}, {"presence": np.nan}, {"frequency": np.inf},
-     {"top_p": 0}, {"luck": b"1"}, {"luck": bytes(32)}, {"times": {24: 1}}, {"seen": range(25)}],
+     {"top_p": 0}, {"rng_state": b"1"}, {"rng_state": bytes(32)}, {"token_counts": {24: 1}},
+     {"seen": range(25)}],
 )  # fmt: skip
 def test_host_validates_the_sampler_state(wrong: dict[str, Any]) -> None:
     encoded = Sampler(Sampling()).to_proto(4)

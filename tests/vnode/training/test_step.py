@@ -592,10 +592,10 @@ def test_queue_is_bounded_but_accepts_the_next_micro_batches() -> None:
 @pytest.mark.parametrize(
     ("event", "code"),
     [
-        (activation(term=TERM - 1), pb.REFUSAL_CODE_STALE_EPOCH),
-        (activation(term=TERM + 1), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
-        (Decided(TERM - 1, 0), pb.REFUSAL_CODE_STALE_EPOCH),
-        (SaveRequested(TERM + 1, 0), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
+        (activation(term=TERM - 1), pb.REFUSAL_CODE_STALE_TERM),
+        (activation(term=TERM + 1), pb.REFUSAL_CODE_UNKNOWN_TERM),
+        (Decided(TERM - 1, 0), pb.REFUSAL_CODE_STALE_TERM),
+        (SaveRequested(TERM + 1, 0), pb.REFUSAL_CODE_UNKNOWN_TERM),
         (activation(micro_batch=1), pb.REFUSAL_CODE_BAD_REQUEST),
         (activation(step=0), pb.REFUSAL_CODE_BAD_REQUEST),
         (activation(slot=0, sender="x"), pb.REFUSAL_CODE_BAD_REQUEST),
@@ -629,7 +629,7 @@ def test_step_trains_either_the_network_or_subgraphs() -> None:
     assert handle(parts) == []
     assert refusal(handle(activation(1, 0))) == pb.REFUSAL_CODE_BAD_REQUEST
     assert refusal(handle(replace(parts, step=0))) == pb.REFUSAL_CODE_BAD_REQUEST
-    assert refusal(handle(replace(parts, term=TERM - 1))) == pb.REFUSAL_CODE_STALE_EPOCH
+    assert refusal(handle(replace(parts, term=TERM - 1))) == pb.REFUSAL_CODE_STALE_TERM
     assert refusal(handle(replace(parts, step=99))) == pb.REFUSAL_CODE_BUSY
     assert handle(PartsDone(1)) == [Report(1, None)]
     assert handle(Decided(TERM, 1)) == [RunApply(1, 0.0)]

@@ -52,7 +52,7 @@ class Aggregator:
 
     def follow(self, listed: Sequence[RoundStart]) -> None:
         """Forgets the results that are committed or discarded, except for the last one."""
-        needed = {start.base for start in listed if not start.is_settled or start == listed[-1]}
+        needed = {start.digest for start in listed if not start.is_settled or start == listed[-1]}
         for digest in list(self._made)[:-1]:
             if digest not in needed:
                 del self._made[digest]
@@ -69,31 +69,31 @@ class Aggregator:
             return replace(self._made[digest], net=job.net)
         history = await self._trainer.log.history()
         for commit in history.commits.commits:
-            if rounds.base_in(history, commit) == digest:
+            if rounds.start_digest_in(history, commit) == digest:
                 return await self._trainer.load(history, commit)
         return None
 
-    async def outer_step(self, base: StartingPoint, request: RoundRequest) -> RoundReply:
+    async def outer_step(self, point: StartingPoint, request: RoundRequest) -> RoundReply:
         """Applies the outer step to the updates that count, which are held here.
 
-        The weights that `base` has in memory only tell their shapes.
+        The weights that `point` has in memory only tell their shapes.
         """
         held = HeldUpdates()
-        counted = [keys.peer_id_of(unit.public_key) for unit in request.units]
-        step = request.new_step or base.start.step + request.steps
+        counted = [keys.peer_id_of(report.public_key) for report in request.reports]
+        step = request.new_step or point.start.step + request.steps
         try:
-            if missing := await self._updates.fetch(held, base, request.units):
+            if missing := await self._updates.fetch(held, point, request.reports):
                 return RoundReply(missing=sorted(missing))
-            async with self._updates.outer_step(held, base, counted, step) as outer:
-                made = await self._make(base, step, outer.apply)
+            async with self._updates.outer_step(held, point, counted, step) as outer:
+                made = await self._make(point, step, outer.apply)
         except (MalformedError, UsageError) as error:
             logger.warning("the updates of a round cannot be applied: %s", error)
             return RoundReply(missing=counted, invalid=counted)
         finally:
             held.cancel()
         made = made.at(step, made.digest, self._in_memory.get(made.digest, {}))
-        start = await self._weights.publish(made, base.digest, outer)
-        tokens = await self._trainer.sample_lengths(base, request.upcoming)
+        start = await self._weights.publish(made, point.digest, outer)
+        tokens = await self._trainer.sample_lengths(point, request.upcoming)
         return RoundReply(start=start, invalid=sorted(outer.invalid), upcoming_tokens=tokens)
 
     async def copy(self, job: StartingPoint, request: RoundRequest) -> RoundReply:
@@ -104,28 +104,28 @@ class Aggregator:
         return RoundReply(states=await self._upload(made, request))
 
     async def _make(
-        self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
+        self, point: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
     ) -> StartingPoint:
         """Changes the state of each VNode by `apply`."""
-        if in_memory_bytes(base.net.graph):
-            made = await self._make_in_memory(base, step, apply)
+        if in_memory_bytes(point.net.graph):
+            made = await self._make_in_memory(point, step, apply)
         else:
-            made = await self._make_on_disk(base, step, apply)
+            made = await self._make_on_disk(point, step, apply)
         self._made.pop(made.digest, None)
         self._made[made.digest] = made
         return made
 
     async def _make_in_memory(
-        self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
+        self, point: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
     ) -> StartingPoint:
-        old = self._in_memory.get(base.digest)
-        old = old or (await self._trainer.with_states(base)).start.states
+        old = self._in_memory.get(point.digest)
+        old = old or (await self._trainer.with_states(point)).start.states
         # The network's own reservation covers only the states before and after this step.
-        has_room = self._trainer.reserve_states(in_memory_bytes(base.net.graph))
+        has_room = self._trainer.reserve_states(in_memory_bytes(point.net.graph))
         while len(self._in_memory) >= (IN_MEMORY_MAX if has_room else 1):
             await self._store(self._made[next(iter(self._in_memory))])
         made = await asyncio.to_thread(
-            lambda: base.next_base(step, {vnode: apply(vnode, old[vnode]) for vnode in old})
+            lambda: point.next_point(step, {vnode: apply(vnode, old[vnode]) for vnode in old})
         )
         self._in_memory[made.digest] = made.start.states
         return made.at(step, made.digest, {})
@@ -145,12 +145,12 @@ class Aggregator:
         return made
 
     async def _make_on_disk(
-        self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
+        self, point: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
     ) -> StartingPoint:
-        net, blobs = base.net, self._blobs
+        net, blobs = point.net, self._blobs
         refs = self._unfinished = {}
         empty: dict[bytes, BlobRef] = {}  # VNodes without tensors, as residual sums, share a state
-        for vnode, ref in _trained_refs(base).items():
+        for vnode, ref in _trained_refs(point).items():
             if ref.digest in empty:
                 refs[vnode] = empty[ref.digest]
                 continue
@@ -159,7 +159,7 @@ class Aggregator:
             refs[vnode] = await blobs.store(state, net.network_id, (), net.state_url, net.guard)
             if not net.graph.node(vnode).state_bytes:
                 empty[ref.digest] = refs[vnode]
-        return base.with_refs(step, refs)
+        return point.with_refs(step, refs)
 
     async def _catch_up(self, job: StartingPoint, digest: bytes) -> None:
         """Repeats the outer steps from states on this disk, or else from the last commit."""
@@ -168,28 +168,28 @@ class Aggregator:
         while digest in starts and starts[digest].HasField("mean"):
             missed = [starts[digest], *missed]
             digest = starts[digest].previous
-            if (base := await self.find(job, digest)) is None:
+            if (point := await self.find(job, digest)) is None:
                 continue
-            if digest in self._made or await self._is_on_disk(base):
-                route = base, missed
+            if digest in self._made or await self._is_on_disk(point):
+                route = point, missed
                 break
-            route = route or (base, missed)
+            route = route or (point, missed)
         if route is None:
             raise RefusedError("this peer has lost the result of a round", code=FAILED)
-        base, missed = route
+        point, missed = route
         for start in missed:
-            base = await self._repeat(base, start)
+            point = await self._repeat(point, start)
 
-    async def _is_on_disk(self, base: StartingPoint) -> bool:
-        for ref in _trained_refs(base).values():
-            if not await self._blobs.adopt(ref, base.net.network_id):
+    async def _is_on_disk(self, point: StartingPoint) -> bool:
+        for ref in _trained_refs(point).values():
+            if not await self._blobs.adopt(ref, point.net.network_id):
                 return False
         return True
 
-    async def _repeat(self, base: StartingPoint, result: RoundStart) -> StartingPoint:
-        """Repeats the outer step that has led from `base` to `result` on the aggregator."""
-        net = base.net
-        optimizer = base.outer_optimizer(result.step, is_gradient=result.is_gradient)
+    async def _repeat(self, point: StartingPoint, result: RoundStart) -> StartingPoint:
+        """Repeats the outer step that has led from `point` to `result` on the aggregator."""
+        net = point.net
+        optimizer = point.outer_optimizer(result.step, is_gradient=result.is_gradient)
         optimizer = replace(optimizer, is_single=result.is_single)
         await self._blobs.hold(result.mean, net.network_id, net.guard)
         with await self._blobs.open(result.mean, net.network_id, net.guard) as file:
@@ -198,8 +198,8 @@ class Aggregator:
             def apply(vnode: str, state: bytes) -> bytes:
                 return optimizer.apply(vnode, state, mean.tensor)[0]
 
-            made = await self._make(base, result.step, apply)
-        if made.digest != result.base:
+            made = await self._make(point, result.step, apply)
+        if made.digest != result.digest:
             why = "its outer step differs from the aggregator's: test both machines' memory"
             raise RefusedError(why, code=FAILED)
         return made
@@ -234,5 +234,5 @@ class Aggregator:
         }
 
 
-def _trained_refs(base: StartingPoint) -> dict[str, BlobRef]:
-    return {vnode: base.refs[vnode] for vnode in trained(base.net.graph)}
+def _trained_refs(point: StartingPoint) -> dict[str, BlobRef]:
+    return {vnode: point.refs[vnode] for vnode in trained(point.net.graph)}

@@ -81,15 +81,19 @@ class UpdateComparator:
     async def _fetch_and_compare(self, asked: pnode_pb2.Inspection) -> pnode_pb2.Inspected:
         """Raises P2PNetError only for failures that are not the fault of the update's signer."""
         async with self._reading:
-            base = await self._like(pnode_pb2.Unit.FromString(asked.unit.payload).base)
-        graph, states = base.start.graph, base.start.states
+            point = await self._like(
+                pnode_pb2.UpdateReport.FromString(asked.report.payload).start_digest
+            )
+        graph, states = point.start.graph, point.start.states
         try:
-            ref = await self._hold(asked.unit, base)
+            ref = await self._hold(asked.report, point)
         except RemoteError as error:
-            return _undelivered(asked.unit, error)
-        reference = await self._hold(asked.reference, base) if asked.HasField("reference") else None
+            return _undelivered(asked.report, error)
+        reference = (
+            await self._hold(asked.reference, point) if asked.HasField("reference") else None
+        )
         async with self._reading:
-            theirs = await self._read(ref, base)
+            theirs = await self._read(ref, point)
             try:
                 if reference is None and asked.sketch:  # decoding it for that checks it too
                     changes = outer_step.parameter_changes(graph, states, theirs)
@@ -97,30 +101,33 @@ class UpdateComparator:
                     return pnode_pb2.Inspected(held=True, sketch=sketch)
                 await asyncio.to_thread(outer_step.check_update, graph, states, theirs)
             except P2PNetError as error:
-                return _undelivered(asked.unit, error)
+                return _undelivered(asked.report, error)
             if reference is None:
                 return pnode_pb2.Inspected(held=True)
-            ours = await self._read(reference, base)
+            ours = await self._read(reference, point)
             is_near = await asyncio.to_thread(
                 outer_step.is_near, graph, states, ours, theirs, outer_step.COMMUNITY_DISTANCE_MAX
             )
         return pnode_pb2.Inspected(held=True, near=is_near)
 
-    async def _hold(self, signed: common_pb2.Signed, base: StartingPoint) -> common_pb2.BlobRef:
-        """Fetches a unit's update from its signer, whatever size and holders the unit states."""
-        net, most = base.net, sum(map(len, base.start.states.values())) + HEADER_BYTES
-        unit = pnode_pb2.Unit.FromString(signed.payload)
-        digest = unit.update.digest
+    async def _hold(self, signed: common_pb2.Signed, point: StartingPoint) -> common_pb2.BlobRef:
+        """Fetches a report's update from its signer, whatever size and holders it states."""
+        net, most = (
+            point.net,
+            sum(map(len, point.start.states.values())) + HEADER_BYTES,
+        )
+        report = pnode_pb2.UpdateReport.FromString(signed.payload)
+        digest = report.update.digest
         holders = [keys.peer_id_of(signed.public_key)]
         ref = common_pb2.BlobRef(digest=digest, size_bytes=most, holders=holders)
         await self._blobs.hold(ref, net.network_id, net.guard, bytes_max=most)
         if not await self._blobs.adopt(ref, net.network_id):
             raise ResourceError("its disk or its quota is full")
-        self._stored_for(unit.base).append(digest)
+        self._stored_for(report.start_digest).append(digest)
         return common_pb2.BlobRef(digest=digest)
 
-    async def _read(self, ref: common_pb2.BlobRef, base: StartingPoint) -> bytes:
-        return await self._blobs.fetch(ref, base.net.network_id, "", base.net.guard)
+    async def _read(self, ref: common_pb2.BlobRef, point: StartingPoint) -> bytes:
+        return await self._blobs.fetch(ref, point.net.network_id, "", point.net.guard)
 
 
 def _undelivered(signed: common_pb2.Signed, error: P2PNetError) -> pnode_pb2.Inspected:
@@ -130,4 +137,4 @@ def _undelivered(signed: common_pb2.Signed, error: P2PNetError) -> pnode_pb2.Ins
 
 
 def _key(inspection: pnode_pb2.Inspection) -> bytes:
-    return inspection.unit.signature + inspection.reference.signature
+    return inspection.report.signature + inspection.reference.signature

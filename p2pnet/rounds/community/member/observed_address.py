@@ -24,7 +24,7 @@ async def observed_address(
     Raises:
         RefusedError: none answers.
     """
-    request, me = orchestrator_pb2.SightRequest(challenge=challenge), swarm.keypair.peer_id
+    request, me = orchestrator_pb2.ObserveAddressRequest(challenge=challenge), swarm.keypair.peer_id
     calls = [
         asyncio.ensure_future(swarm.call(p, request, timeout_s=OBSERVE_TIMEOUT_S)) for p in trusted
     ]
@@ -35,13 +35,13 @@ async def observed_address(
                 reply = await call
                 if reply.HasField("refusal"):
                     raise_refusal(reply.refusal)
-                group = open_observed_address(reply.sighting, me, challenge, trusted)
+                group = open_observed_address(reply.observed_address, me, challenge, trusted)
             except P2PNetError as error:
                 why = why or str(error)
                 continue
             if not group.startswith(VIA):
-                return reply.sighting
-            found = found or reply.sighting
+                return reply.observed_address
+            found = found or reply.observed_address
     finally:
         await cancel_all(calls)
     if found is None:

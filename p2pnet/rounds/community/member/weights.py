@@ -46,14 +46,14 @@ class RoundWeights:
 
     def follow(self, listed: Sequence[pnode_pb2.RoundStart]) -> None:
         """Takes the orchestrator's list, and forgets all other weights."""
-        self.starts = {start.base: start for start in (*self._published, *listed)}
+        self.starts = {start.digest: start for start in (*self._published, *listed)}
         self._held &= self.starts.keys()
 
     @property
     def newest(self) -> bytes:
         """The digest of the latest weights on this disk; empty if there are none."""
-        held = (start for start in self.starts.values() if start.base in self._held)
-        return max(held, key=lambda start: start.step, default=pnode_pb2.RoundStart()).base
+        held = (start for start in self.starts.values() if start.digest in self._held)
+        return max(held, key=lambda start: start.step, default=pnode_pb2.RoundStart()).digest
 
     def digests(self) -> Iterator[bytes]:
         """The digests of the blobs that `starts` refers to."""
@@ -62,19 +62,22 @@ class RoundWeights:
             yield from (ref.digest for ref in refs if ref.digest)
 
     async def publish(
-        self, base: StartingPoint, previous: bytes = b"", outer: outer_step.OuterStep | None = None
+        self,
+        point: StartingPoint,
+        previous: bytes = b"",
+        outer: outer_step.OuterStep | None = None,
     ) -> pnode_pb2.RoundStart:
         """Stores the weights of a starting point, and what leads to them from `previous`.
 
         It empties the delta and the mean of `outer`, to free their memory.
         """
-        start = pnode_pb2.RoundStart(step=base.start.step, base=base.digest, previous=previous)
-        self._published, self.starts[start.base] = [start], start  # so that its blobs stay
+        start = pnode_pb2.RoundStart(step=point.start.step, digest=point.digest, previous=previous)
+        self._published, self.starts[start.digest] = [start], start  # so that its blobs stay
 
         async def store(tensors: dict[str, Array]) -> common_pb2.BlobRef:
             data = await asyncio.to_thread(encode_state, tensors, start.step)
             tensors.clear()
-            return await self._store(base.net, data)
+            return await self._store(point.net, data)
 
         if outer is not None:
             start.is_gradient = outer.optimizer.takes_gradients
@@ -82,22 +85,22 @@ class RoundWeights:
             start.delta.CopyFrom(await store(outer.delta))
             if outer.mean:
                 start.mean.CopyFrom(await store(outer.mean))
-        async for group in self._groups(base):
+        async for group in self._groups(point):
             start.weights.append(await store(group))
-        self._held.add(start.base)
+        self._held.add(start.digest)
         return start
 
-    async def _groups(self, base: StartingPoint) -> AsyncIterator[dict[str, Array]]:
+    async def _groups(self, point: StartingPoint) -> AsyncIterator[dict[str, Array]]:
         """Reads the weights of some VNodes at a time from their states, in memory or stored."""
-        net, group, size_bytes = base.net, dict[str, Array](), 0
+        net, group, size_bytes = point.net, dict[str, Array](), 0
         for vnode in sorted(outer_step.trained(net.graph)):
             if not net.graph.node(vnode).state_bytes:
                 continue
-            if vnode in base.start.states:
-                own = outer_step.weights_in(vnode, base.start.states[vnode])
+            if vnode in point.start.states:
+                own = outer_step.weights_in(vnode, point.start.states[vnode])
             else:
                 state = await self._blobs.fetch(
-                    base.refs[vnode], net.network_id, net.state_url, net.guard
+                    point.refs[vnode], net.network_id, net.state_url, net.guard
                 )
                 own = await asyncio.to_thread(_copied_weights, vnode, state)
             own_bytes = sum(array.nbytes for array in own.values())
@@ -108,16 +111,16 @@ class RoundWeights:
             size_bytes += own_bytes
         yield group
 
-    async def hold(self, net: HostedNetwork, base: bytes) -> pnode_pb2.RoundStart:
+    async def hold(self, net: HostedNetwork, start_digest: bytes) -> pnode_pb2.RoundStart:
         """Brings the weights with this digest to this disk, by deltas if it can."""
-        if base not in self._held:
+        if start_digest not in self._held:
             async with self._fetching:
-                await self._fetch(net, self._start(base))
-        return self._start(base)
+                await self._fetch(net, self._start(start_digest))
+        return self._start(start_digest)
 
-    async def load(self, job: StartingPoint, base: bytes) -> StartingPoint:
+    async def load(self, job: StartingPoint, start_digest: bytes) -> StartingPoint:
         """The job's starting point with this digest, with its weights in memory."""
-        start = await self.hold(job.net, base)
+        start = await self.hold(job.net, start_digest)
         states: dict[str, dict[str, Array]] = {
             vnode: {} for vnode in outer_step.trained(job.net.graph)
         }
@@ -128,27 +131,27 @@ class RoundWeights:
         encoded = await asyncio.to_thread(
             lambda: {vnode: encode_state(tensors, 0) for vnode, tensors in states.items()}
         )
-        return job.at(int(start.step), base, encoded)
+        return job.at(int(start.step), start_digest, encoded)
 
-    def _start(self, base: bytes) -> pnode_pb2.RoundStart:
-        if base not in self.starts:
+    def _start(self, start_digest: bytes) -> pnode_pb2.RoundStart:
+        if start_digest not in self.starts:
             raise MalformedError("the inner loop starts from unknown weights")
-        return self.starts[base]
+        return self.starts[start_digest]
 
     async def _fetch(self, net: HostedNetwork, start: pnode_pb2.RoundStart) -> None:
         chain = [start]
-        while chain[0].base not in self._held and chain[0].previous in self.starts:
+        while chain[0].digest not in self._held and chain[0].previous in self.starts:
             chain.insert(0, self.starts[chain[0].previous])
         try:
-            if chain[0].base in self._held:
+            if chain[0].digest in self._held:
                 for before, after in pairwise(chain):
                     await self._apply(net, before, after)
         except P2PNetError as error:
             logger.info("fetching all weights, since a delta cannot be applied: %s", error)
-        if start.base not in self._held:
+        if start.digest not in self._held:
             for ref in start.weights:
                 await self._blobs.hold(ref, net.network_id, net.guard)
-        self._held.add(start.base)
+        self._held.add(start.digest)
 
     async def _apply(
         self, net: HostedNetwork, before: pnode_pb2.RoundStart, after: pnode_pb2.RoundStart
@@ -164,7 +167,7 @@ class RoundWeights:
             await self._store(
                 net, await asyncio.to_thread(applied, await self._read(net, old), new), new.digest
             )
-        self._held.add(after.base)
+        self._held.add(after.digest)
 
     async def _read(self, net: HostedNetwork, ref: common_pb2.BlobRef) -> bytes:
         fresh = self._fresh.pop(ref.digest, None)  # from the disk, it would be hashed again

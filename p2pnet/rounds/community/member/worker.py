@@ -31,7 +31,7 @@ from p2pnet.rounds.host.round_trainer import RoundTrainer, refusal_of
 from p2pnet.rounds.host.starting_point import StartingPoint
 from p2pnet.rounds.timings import POLL_WAIT_S
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
+from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, UpdateReport
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 
 logger = logging.getLogger(__name__)
@@ -120,8 +120,8 @@ class CommunityWorker:
     async def tidy(self) -> None:
         """Deletes the weights and updates, after `cancel`. A trusted node keeps its states."""
         if self._swarm.keypair.peer_id in self._trainer.trusted:
-            for base in filter(None, (self._job, self._loaded)):
-                self._spared.update(ref.digest for ref in base.refs.values())
+            for point in filter(None, (self._job, self._loaded)):
+                self._spared.update(ref.digest for ref in point.refs.values())
         await self._blobs.pin(self._network_id, (), self._spared)
 
     async def round(self, request: RoundRequest) -> RoundReply:
@@ -135,7 +135,7 @@ class CommunityWorker:
         if request.challenge:
             witnesses = sorted(self._trainer.trusted, key=lambda peer: peer != self._trainer.caller)
             return RoundReply(
-                sighting=await observed_address(self._swarm, witnesses, request.challenge)
+                observed_address=await observed_address(self._swarm, witnesses, request.challenge)
             )
         self._advance(request)
         await self._pin()
@@ -159,7 +159,7 @@ class CommunityWorker:
         self._want(Kind.PREPARE, (request.job, loop_time() // READ_EVERY_S), self._prepare)
 
         # A download continues although newer weights exist, or a slow link would never finish one.
-        starts, digest = self._weights.starts, request.base
+        starts, digest = self._weights.starts, request.start_digest
         fetching = self._work.get(Kind.FETCH)
         if fetching is None or fetching.task.done() or fetching.key not in starts:
             is_needed = digest in starts and not request.publish
@@ -178,7 +178,7 @@ class CommunityWorker:
             self._after_step = int(request.after_step)
 
         # The rest is asked only of trusted nodes.
-        outer = (request.new_step, list(request.units)) if request.over else None
+        outer = (request.new_step, list(request.reports)) if request.over else None
         aggregated = digest if request.publish else outer
         self._want(Kind.AGGREGATE, aggregated, partial(self._aggregate, request))
         self._want(Kind.COPY, request.commit or None, self._copy)
@@ -192,7 +192,7 @@ class CommunityWorker:
         self._stored = {digest: kept for digest, kept in self._stored.items() if digest in starts}
         for start in request.starts:
             if start.is_settled:
-                self._stored.pop(start.base, None)
+                self._stored.pop(start.digest, None)
 
     def _want(
         self, kind: Kind, key: object, run: Callable[[], Awaitable[RoundReply | None]] | None = None
@@ -200,7 +200,7 @@ class CommunityWorker:
         """Replaces the work of a kind, unless it has this key. Returns whether `run` is started."""
         if kind in self._work and self._work[kind].key != key:
             if kind is Kind.PREPARE and key is not None and not self._work[kind].task.done():
-                return False  # loading a large base may take many rounds
+                return False  # loading a large base model may take many rounds
             self._work.pop(kind).task.cancel()
         if kind in self._work or key is None or run is None:
             return False
@@ -252,7 +252,7 @@ class CommunityWorker:
         if self._is_over:  # paused or evicted while the caller waited
             raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
         reply = self._trainer.reply(self._progress if Kind.TRAIN in self._work else Progress())
-        reply.ready, reply.has_base = self._has_job, self._weights.newest
+        reply.ready, reply.loaded_start = self._has_job, self._weights.newest
         if Kind.REPLAY in self._work:
             reply.replayed_micro_batches = self._replay_progress.micro_batches
         reply.inspected.extend(self._comparator.results(request.inspect))
@@ -271,11 +271,11 @@ class CommunityWorker:
 
     # Blobs
 
-    def _updates_for(self, base: bytes) -> list[bytes]:
-        return self._stored_for(base).updates
+    def _updates_for(self, start_digest: bytes) -> list[bytes]:
+        return self._stored_for(start_digest).updates
 
-    def _stored_for(self, base: bytes) -> _Stored:
-        return self._stored.setdefault(base, _Stored())
+    def _stored_for(self, start_digest: bytes) -> _Stored:
+        return self._stored.setdefault(start_digest, _Stored())
 
     async def _pin(self) -> None:
         if not self._is_over:
@@ -307,54 +307,59 @@ class CommunityWorker:
             raise RefusedError("this peer knows no such job of the network yet", code=BUSY)
         return self._job
 
-    async def _find(self, base: bytes) -> StartingPoint:
+    async def _find(self, start_digest: bytes) -> StartingPoint:
         """A commit, or an outer step's result, as a starting point. Its states stay pinned."""
-        found = await self._aggregator.find(await self._current_job(), base)
+        found = await self._aggregator.find(await self._current_job(), start_digest)
         if found is None:
             raise RefusedError("this peer knows no such round of the network yet", code=BUSY)
         trained = outer_step.trained(found.net.graph)
-        self._stored_for(base).states = [found.refs[vnode].digest for vnode in trained]
+        self._stored_for(start_digest).states = [found.refs[vnode].digest for vnode in trained]
         return found
 
-    async def _load(self, base: bytes) -> StartingPoint:
+    async def _load(self, start_digest: bytes) -> StartingPoint:
         """A starting point with at least its weights."""
         job, loaded = await self._current_job(), self._loaded
-        if loaded is None or loaded.digest != base:
+        if loaded is None or loaded.digest != start_digest:
             self._loaded = loaded = None  # frees its memory first
-            loaded = await self._weights.load(job, base)
+            loaded = await self._weights.load(job, start_digest)
         self._loaded = replace(loaded, net=job.net)
         return self._loaded
 
-    async def _any_weights(self, base: bytes) -> StartingPoint:
-        """Any starting point, for the shapes of its weights; `base` if none is loaded."""
-        return await self._load(base if self._loaded is None else self._loaded.digest)
+    async def _any_weights(self, start_digest: bytes) -> StartingPoint:
+        """Any starting point, for the shapes of its weights; `start_digest` if none is loaded."""
+        return await self._load(start_digest if self._loaded is None else self._loaded.digest)
 
     # The work
 
-    async def _fetch(self, base: bytes) -> None:
-        await self._weights.hold((await self._current_job()).net, base)
+    async def _fetch(self, start_digest: bytes) -> None:
+        await self._weights.hold((await self._current_job()).net, start_digest)
 
     async def _train(self, request: RoundRequest, assignment: Assignment) -> RoundReply:
         me, progress = self._swarm.keypair.peer_id, self._progress
-        base = await self._load(request.base)
-        update, unit = await self._trainer.train(base, me, assignment, progress)
+        point = await self._load(request.start_digest)
+        update, report = await self._trainer.train(point, me, assignment, progress)
         update = self._faults.pseudo_gradient(update, has_standing=request.has_standing)
-        stored = self._updates_for(base.digest)
-        return RoundReply(unit=await self._trainer.publish(base, unit, update, stored))
+        stored = self._updates_for(point.digest)
+        return RoundReply(report=await self._trainer.publish(point, report, update, stored))
 
     async def _replay(self, request: RoundRequest) -> RoundReply:
         """Replays another peer's inner loop. Its update is fetched only if the digests differ."""
         if Kind.AGGREGATE in self._work:  # all trainers wait for the outer step
             await asyncio.wait([self._work[Kind.AGGREGATE].task])
-        task, base = request.replay, await self._load(request.replay.base)
-        tests_stability, start = request.HasField("stability_test"), base.start
+        task, point = request.replay, await self._load(request.replay.start_digest)
+        tests_stability, start = request.HasField("stability_test"), point.start
         if tests_stability:
             states = await asyncio.to_thread(outer_step.perturbed, start.states)
-            base = replace(base, start=replace(start, states=states, unperturbed=start.states))
+            point = replace(point, start=replace(start, states=states, unperturbed=start.states))
         progress = self._replay_progress = Progress(steps_max=task.steps)
-        update, unit = await self._trainer.train(base, task.trainer, assignment_of(task), progress)
+        update, report = await self._trainer.train(
+            point, task.trainer, assignment_of(task), progress
+        )
         if tests_stability:
-            ref, net = Unit.FromString(request.stability_test.payload).update, base.net
+            ref, net = (
+                UpdateReport.FromString(request.stability_test.payload).update,
+                point.net,
+            )
             first = await self._blobs.fetch(ref, net.network_id, "", net.guard)
             is_stable = await asyncio.to_thread(
                 outer_step.is_near,
@@ -365,19 +370,19 @@ class CommunityWorker:
                 outer_step.STABLE_DISTANCE_MAX,
             )
             return RoundReply(repeated=request.stability_test, unstable=not is_stable)
-        unit.trainer, stored = task.trainer, self._updates_for(base.digest)
-        return RoundReply(repeated=await self._trainer.publish(base, unit, update, stored))
+        report.trainer, stored = task.trainer, self._updates_for(point.digest)
+        return RoundReply(repeated=await self._trainer.publish(point, report, update, stored))
 
     async def _aggregate(self, request: RoundRequest) -> RoundReply:
         await self._prepare()  # the log says who may fetch the new weights
         if request.publish:
-            base = await self._find(request.base)
-            tokens = await self._trainer.sample_lengths(base, request.upcoming)
-            return RoundReply(start=await self._weights.publish(base), upcoming_tokens=tokens)
-        digest = Unit.FromString(request.units[0].payload).base
-        base, like = await self._find(digest), await self._any_weights(digest)
-        base = base.at(base.start.step, digest, like.start.states)
-        return await self._aggregator.outer_step(base, request)
+            point = await self._find(request.start_digest)
+            tokens = await self._trainer.sample_lengths(point, request.upcoming)
+            return RoundReply(start=await self._weights.publish(point), upcoming_tokens=tokens)
+        digest = UpdateReport.FromString(request.reports[0].payload).start_digest
+        point, like = await self._find(digest), await self._any_weights(digest)
+        point = point.at(point.start.step, digest, like.start.states)
+        return await self._aggregator.outer_step(point, request)
 
     async def _copy(self) -> RoundReply:
         """Each attempt uses the last request, since trusted nodes come and go."""

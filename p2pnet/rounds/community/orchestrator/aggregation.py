@@ -22,7 +22,7 @@ from p2pnet.rounds.orchestrator.round_ledger import RoundLedger
 from p2pnet.rounds.orchestrator.round_status import report_end
 from p2pnet.rounds.orchestrator.round_strategy import INCOMPLETE
 from p2pnet.rounds.planning.round_times import RoundTimes
-from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
+from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, UpdateReport
 
 DISCARDED = "it has built on a result that was not committed"
 
@@ -34,7 +34,7 @@ class Aggregation:
     Args:
         _commit: appends a round's commit, with the states in the aggregator's reply.
         _report: announces that a round has ended without a result, and why.
-        _must_repeat: says whether a round with only these units is `INCOMPLETE`.
+        _must_repeat: says whether a round with only these reports is `INCOMPLETE`.
 
     Attributes:
         waits_for: why the aggregator cannot go on, according to its last reply; may be empty.
@@ -47,7 +47,7 @@ class Aggregation:
     _times: RoundTimes
     _commit: Callable[[PendingRound, RoundReply], None]
     _report: Callable[[PendingRound, str], None]
-    _must_repeat: Callable[[RoundLedger, Sequence[Unit]], bool]
+    _must_repeat: Callable[[RoundLedger, Sequence[UpdateReport]], bool]
     waits_for: str = ""
 
     # Who aggregates
@@ -96,7 +96,7 @@ class Aggregation:
             may_overlap = overlaps and current.may_be_provisional
             if not (current.has_required_rulings or may_overlap):
                 return
-            if self._must_repeat(current.ledger, [each.unit for each in current.valid_updates]):
+            if self._must_repeat(current.ledger, [each.report for each in current.valid_updates]):
                 self._give_up(current, INCOMPLETE)
             else:
                 current.request_outer_step(authors)
@@ -135,18 +135,18 @@ class Aggregation:
             if asked.HasField("reference"):
                 self._verification.compared(asked, found)
             elif self._chain.rounds:
-                self._chain.rounds[-1].fetch_ended(asked.unit, found)
+                self._chain.rounds[-1].fetch_ended(asked.report, found)
 
     def _take_aggregation(
         self, request: RoundRequest, reply: RoundReply, *, may_commit: bool
     ) -> None:
         """Takes the weights that the aggregator has published, and the states it has stored."""
         chain = self._chain
-        if request.publish and chain.lacks_start and reply.start.base == chain.committed.base:
+        if request.publish and chain.lacks_start and reply.start.digest == chain.committed.digest:
             chain.continue_from(reply.start)
             chain.ledger.measured(reply.upcoming_tokens)
         for each in list(chain.rounds):
-            if each.phase is Phase.OUTER_STEP and list(request.units) == each.units:
+            if each.phase is Phase.OUTER_STEP and list(request.reports) == each.reports:
                 self._take_outer_step(each, reply)
                 continue
             is_stored = bool(reply.states) and request.commit == each.result_digest

@@ -250,7 +250,7 @@ class CommunityTraining(RoundStrategy):
         self._follow_job()
         chain, requests = self._chain, self._requests
         self._roster.follow_members(requests.working())
-        if self._seen_slot != network.history.next_slot or not chain.committed.base:
+        if self._seen_slot != network.history.next_slot or not chain.committed.digest:
             self._follow_commits()
         if chain.committing is not None and not self.commits.busy:
             self._aggregation.discard(chain.rounds)  # a new term has dropped that commit
@@ -301,9 +301,9 @@ class CommunityTraining(RoundStrategy):
         if history.commit is None:
             return
         before = chain.committed
-        step, digest = history.commit.step, rounds.base_in(history, history.commit)
-        chain.committed = RoundStart(step=step, base=digest)
-        if digest == before.base:
+        step, digest = history.commit.step, rounds.start_digest_in(history, history.commit)
+        chain.committed = RoundStart(step=step, digest=digest)
+        if digest == before.digest:
             return
         committing = chain.committing
         if committing is not None and committing.new_step == step:
@@ -414,7 +414,7 @@ class CommunityTraining(RoundStrategy):
         updates = [update for each in final for update in each.counted_updates]
         self._commit_rounds(
             current.ledger,
-            {each.new_step: each.units for each in final},
+            {each.new_step: each.reports for each in final},
             {**self._network.states, **reply.states},
             self._verification.take_credits(updates),
             [author for each in final for author in each.unverified_authors],
@@ -446,7 +446,7 @@ class CommunityTraining(RoundStrategy):
 
     def _after_poll(self, peer: str, event: m.HostReplied | m.HostFailed) -> None:
         if isinstance(event, m.HostReplied):
-            has_news = event.reply.HasField("unit") or event.reply.HasField("repeated")
+            has_news = event.reply.HasField("report") or event.reply.HasField("repeated")
         else:
             has_news = True
             if event.code == BUSY:  # it does not know the commit that it was told to keep
@@ -479,7 +479,7 @@ class CommunityTraining(RoundStrategy):
         self, peer: str, worker: Participant, request: RoundRequest, reply: RoundReply
     ) -> None:
         if request.challenge:
-            self._polls.address_observed(peer, reply.sighting)
+            self._polls.address_observed(peer, reply.observed_address)
             return
         if not self._trust.is_identified(peer):
             return  # it has left and returned since it was asked
@@ -489,7 +489,7 @@ class CommunityTraining(RoundStrategy):
             worker.ready = True
             self._roster.declares(peer, reply.software)
         worker.is_preempted = reply.preempted
-        self._roster.weights_held[peer] = reply.has_base[: rounds.DIGEST_BYTES]
+        self._roster.weights_held[peer] = reply.loaded_start[: rounds.DIGEST_BYTES]
 
         if request.HasField("replay"):
             self._verification.replayed(peer, request, reply)
@@ -499,15 +499,15 @@ class CommunityTraining(RoundStrategy):
             for each in self._chain.rounds:
                 if each.result_digest == request.commit:
                     each.outer_step_repeated(peer)
-        if reply.HasField("unit") and self._trials.is_asked_by(peer, request):
-            self._trials.reported(peer, reply.unit)
+        if reply.HasField("report") and self._trials.is_asked_by(peer, request):
+            self._trials.reported(peer, reply.report)
         for each in self._chain.rounds:
             if peer in each.trainers.working:
                 self._take_progress(peer, each, request, reply)
 
         self._scheduler.offer(peer)
         self._trials.offer(peer)
-        is_fetching = bool(request.starts) and request.base not in (b"", reply.has_base)
+        is_fetching = bool(request.starts) and request.start_digest not in (b"", reply.loaded_start)
         if worker.ready and not is_fetching and not has_work(request):
             self._polls.slow_down(peer, is_reserve=len(self._roster.by_peer) > WITHOUT_RESERVE_MAX)
 
@@ -515,14 +515,14 @@ class CommunityTraining(RoundStrategy):
         self, peer: str, current: PendingRound, request: RoundRequest, reply: RoundReply
     ) -> None:
         assigned = current.assignments[peer]
-        if request.base != current.start.base or assignment_in(request) != assigned:
+        if request.start_digest != current.start.digest or assignment_in(request) != assigned:
             return  # that poll was about other work
-        if reply.HasField("unit"):
-            unit = self._open_update(peer, reply.unit, current.start.base, current.ledger)
-            took_s = current.reported(peer, reply.unit, unit)
+        if reply.HasField("report"):
+            report = self._open_update(peer, reply.report, current.start.digest, current.ledger)
+            took_s = current.reported(peer, reply.report, report)
             self._timeline.trained_for(peer, reply.seconds, self._network.now)
-            load = samples_of(unit) * assigned.length
-            cost = StepCost.of(load, unit.steps, min(reply.seconds, took_s), reply.fixed_seconds)
+            load = samples_of(report) * assigned.length
+            cost = StepCost.of(load, report.steps, min(reply.seconds, took_s), reply.fixed_seconds)
             speed = self._times.reported(load, reply.seconds, took_s, cost)
             self._roster.claimed_speeds[peer], self._roster.step_costs[peer] = speed, cost
             return

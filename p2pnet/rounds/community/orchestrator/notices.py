@@ -38,7 +38,7 @@ REASONS = {
         _CHECK,
     ),
     Notice.FALSE_RESULT: ("it returned a false result", ""),
-    Notice.UNSEEN: ("no trusted node has seen its address yet", ""),
+    Notice.ADDRESS_UNOBSERVED: ("no trusted node has seen its address yet", ""),
     Notice.RELAYED: (
         "it reaches trusted nodes only by a relay or hole punching, like another machine that "
         "takes part: a trusted node needs a public address",
@@ -61,7 +61,7 @@ REASONS = {
         "its software or device differs from the trusted nodes', so it must first pass a trial",
         "",
     ),
-    Notice.UNLIKE: (
+    Notice.RESULTS_DIFFER: (
         "its software or device gets other results than the trusted nodes'",
         f"use p2pnet {VERSION}, their version of torch, and their kind of device (`join --device`)",
     ),
@@ -123,7 +123,7 @@ class Notices:
         roster, worker = self._roster, self._roster.by_peer[peer]
         status, penalty = self._trust.status(peer), self._trust.penalty(peer)
         notice, backoff = self._explained(peer, status), roster.backoff(peer)
-        if notice.reason == Notice.UNSEEN:  # its answer to this poll ends that
+        if notice.reason == Notice.ADDRESS_UNOBSERVED:  # its answer to this poll ends that
             notice.why = ""
         if penalty is not None and status is not Status.TRUSTED:
             notice.seconds_left = self._trust.standings.seconds_left(penalty)
@@ -141,7 +141,7 @@ class Notices:
     def why_left_out(self, peer: str) -> str:
         """What keeps a live peer from working for longer than a round; may be empty."""
         notice = self._explained(peer, self._trust.status(peer))
-        is_passing = notice.reason in (Notice.UNSEEN, Notice.FIRST_UPDATE)
+        is_passing = notice.reason in (Notice.ADDRESS_UNOBSERVED, Notice.FIRST_UPDATE)
         return self._roster.by_peer[peer].why or ("" if is_passing else notice.why)
 
     def rows(self) -> list[VolunteerStatus]:
@@ -191,7 +191,7 @@ class Notices:
         if status is Status.QUARANTINED:
             return Notice.FALSE_RESULT
         if status is Status.NO_STANDING and not group:
-            return Notice.UNSEEN
+            return Notice.ADDRESS_UNOBSERVED
         if status is Status.NO_STANDING and group.startswith(VIA):
             return Notice.RELAYED
         if status is Status.NO_STANDING:
@@ -199,7 +199,7 @@ class Notices:
         if self._trust.penalty(peer) is not None:
             return Notice.RETRIAL
         if not roster.builds.is_admitted(peer):
-            return Notice.UNLIKE if roster.builds.has_failed(peer) else Notice.UNTESTED
+            return Notice.RESULTS_DIFFER if roster.builds.has_failed(peer) else Notice.UNTESTED
         if (backoff := roster.backoff(peer)) is not None:
             return Notice.LATE if backoff.is_for_fault else Notice.INTERRUPTED
         return Notice.FIRST_UPDATE if self._trust.is_stranger(peer) else Notice.OTHER

@@ -156,7 +156,7 @@ class Penalties:
             verdict = log_pb2.Verdict(
                 host=result.peer,
                 step=ruling.task.after,
-                units=(result.signed, ruling.reference.signed),
+                reports=(result.signed, ruling.reference.signed),
                 ip_group=result.group,
                 version=version,
             )
@@ -193,5 +193,7 @@ class Penalties:
 
     def _starts_from_commit(self, task: Task) -> bool:
         """False for provisional weights, which a false update may have made unstable."""
-        history, digest = self._network.history, task.update.unit.base
-        return any(rounds.base_in(history, each) == digest for each in history.commits.commits)
+        history, digest = self._network.history, task.update.report.start_digest
+        return any(
+            rounds.start_digest_in(history, each) == digest for each in history.commits.commits
+        )

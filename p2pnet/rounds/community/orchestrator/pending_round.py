@@ -36,7 +36,7 @@ from p2pnet.rounds.community.orchestrator.verification_task import Ruling
 from p2pnet.rounds.orchestrator.round_ledger import RoundLedger
 from p2pnet.rounds.orchestrator.round_strategy import opened
 from p2pnet.v1 import common_pb2
-from p2pnet.v1.pnode_pb2 import Inspected, Inspection, RoundReply, RoundStart, Unit
+from p2pnet.v1.pnode_pb2 import Inspected, Inspection, RoundReply, RoundStart, UpdateReport
 
 # The time for one short sample is mostly overhead. So in rounds of one step, a trainer's speed is
 # averaged with its earlier one, which counts as this many samples.
@@ -153,7 +153,7 @@ class PendingRound:
         return [self._updates[peer] for peer in self.trainers.counted]
 
     @property
-    def units(self) -> list[common_pb2.Signed]:
+    def reports(self) -> list[common_pb2.Signed]:
         """The authors' signed statements of `counted_updates`."""
         return [update.signed for update in self.counted_updates]
 
@@ -168,7 +168,7 @@ class PendingRound:
     @property
     def result_digest(self) -> bytes:
         """The digest of `result`; empty without one."""
-        return b"" if self.result is None else self.result.base
+        return b"" if self.result is None else self.result.digest
 
     @property
     def has_unverified_updates(self) -> bool:
@@ -243,13 +243,13 @@ class PendingRound:
         micro_batches = min(reply.micro_batches, self.ledger.micro_batches_max(assigned))
         self.trainers.parts[peer].advance(steps, micro_batches, self._network.now, reply.step_share)
 
-    def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit) -> float:
+    def reported(self, peer: str, signed: common_pb2.Signed, report: UpdateReport) -> float:
         """Takes a trainer's update, and returns how long it took. Raises MalformedError."""
-        update = result_of(signed, unit, peer, self._roster.trust.group_of(peer))
+        update = result_of(signed, report, peer, self._roster.trust.group_of(peer))
         update = replace(update, length=self.assignments[peer].length)
         self._verification.check_build(update)
         self._updates[peer] = update
-        self.trainers.finished(peer, samples_of(unit), unit.steps, self._network.now)
+        self.trainers.finished(peer, samples_of(report), report.steps, self._network.now)
         self._last_report_at = self._network.now
         return self._measure_speed(peer)
 
@@ -269,7 +269,7 @@ class PendingRound:
     def fetches(self) -> list[Inspection]:
         """The updates that the aggregator should fetch."""
         return [
-            Inspection(unit=self._updates[peer].signed, sketch=self._needs_sketches)
+            Inspection(report=self._updates[peer].signed, sketch=self._needs_sketches)
             for peer in self.trainers.unfetched
         ]
 
@@ -325,7 +325,7 @@ class PendingRound:
             if peer not in roster.by_peer:
                 trainers.leave_out(peer, "has left or failed")
         for peer in filter(self.was_asked, trainers.tick(now)):
-            if roster.lacks_weights(peer, self.start.base) or peer in self._updates:
+            if roster.lacks_weights(peer, self.start.digest) or peer in self._updates:
                 self._interrupted_transfers += 1
             roster.late(peer)
             if peer not in self._updates:
@@ -406,7 +406,7 @@ class PendingRound:
         """Fixes the updates for the outer step. The aggregator's next poll asks for it."""
         self._enter(Phase.OUTER_STEP)
         self.trainers.counted = authors
-        self.new_step = self.ledger.conclude(opened(self.units), {})
+        self.new_step = self.ledger.conclude(opened(self.reports), {})
         self._outer_step_began = self._network.now
 
     # OUTER_STEP and PROVISIONAL

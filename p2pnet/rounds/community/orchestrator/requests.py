@@ -51,7 +51,7 @@ class Requests:
         chain = self._chain
         request = RoundRequest(after_step=(chain.newest or chain.committed).step)
         if chain.newest is not None and peer in self._scheduler.prefetching:
-            request.base = chain.newest.base
+            request.start_digest = chain.newest.digest
         is_trainer = bool(chain.rounds) and peer in chain.rounds[-1].trainers.working
         is_replaying = self._verification.ask(peer, request, is_trainer=is_trainer)
         if peer in self._trials.running:
@@ -70,21 +70,21 @@ class Requests:
         if not is_replaying:  # replays come first, since a commit is waiting for them
             current.ask(peer)
         if current.was_asked(peer):
-            request.base = current.start.base
+            request.start_digest = current.start.digest
             request.MergeFrom(current.ledger.request(current.assignments[peer], None))
 
     def _ask_aggregator(self, request: RoundRequest, *, may_commit: bool) -> None:
         chain = self._chain
         request.inspect.extend(self._inspections())
         if chain.lacks_start:
-            request.publish = bool(chain.committed.base)
-            request.base = chain.committed.base
+            request.publish = bool(chain.committed.digest)
+            request.start_digest = chain.committed.digest
             request.upcoming.extend(chain.ledger.upcoming)
         for each in chain.rounds:
             if each.phase is Phase.OUTER_STEP:
                 request.MergeFrom(each.ledger.request(None, None))
                 request.over = True
-                request.units.extend(each.units)
+                request.reports.extend(each.reports)
                 request.upcoming.extend(each.ledger.upcoming)
             elif may_commit and chain.awaits_copies(each) and not self.repeating(each):
                 request.commit = each.result_digest
@@ -124,7 +124,7 @@ class Requests:
     def weights_in_use(self) -> set[bytes]:
         """The digests of the weights that pending rounds, replays and trials start from."""
         return {
-            *(each.start.base for each in self._chain.rounds),
+            *(each.start.digest for each in self._chain.rounds),
             *self._verification.queue.starting_weights(),
             *self._trials.starting_weights(),
         }
@@ -135,13 +135,13 @@ class Requests:
         if peer in self._roster.trust.aggregators:  # others store too little for this to matter
             in_use = self.weights_in_use()
             for start in request.starts:
-                start.is_settled = start.base not in in_use
+                start.is_settled = start.digest not in in_use
         held, recent = self._roster.weights_held, self._chain.recent()
-        needs_weights = bool(request.base) or request.HasField("replay")
+        needs_weights = bool(request.start_digest) or request.HasField("replay")
         if not needs_weights or held.get(peer) in recent:
             return
-        for start in (each for each in request.starts if each.base in recent):
-            same_or_newer = recent[: recent.index(start.base) + 1]
+        for start in (each for each in request.starts if each.digest in recent):
+            same_or_newer = recent[: recent.index(start.digest) + 1]
             holders = [
                 other
                 for other in self._scheduler.prefetching

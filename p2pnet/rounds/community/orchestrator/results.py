@@ -48,19 +48,19 @@ class Result:
         return self.samples * self.length
 
     @property
-    def unit(self) -> pnode_pb2.Unit:
+    def report(self) -> pnode_pb2.UpdateReport:
         """The statement that the peer has signed."""
-        return pnode_pb2.Unit.FromString(self.signed.payload)
+        return pnode_pb2.UpdateReport.FromString(self.signed.payload)
 
-    def inputs(self) -> pnode_pb2.Unit:
+    def inputs(self) -> pnode_pb2.UpdateReport:
         """What a verifier is told. Without the results, only an accomplice can skip the work."""
-        unit = self.unit
-        return pnode_pb2.Unit(
-            base=unit.base,
+        report = self.report
+        return pnode_pb2.UpdateReport(
+            start_digest=report.start_digest,
             trainer=self.peer,
-            steps=unit.steps,
-            samples=unit.samples,
-            assignment=assignment_of(unit).to_proto(),
+            steps=report.steps,
+            samples=report.samples,
+            assignment=assignment_of(report).to_proto(),
         )
 
     def has_metrics_of(self, other: Result) -> bool:
@@ -78,27 +78,29 @@ class Result:
         return self.fingerprint == other.fingerprint and self.software == other.software
 
 
-def result_of(signed: common_pb2.Signed, unit: pnode_pb2.Unit, peer: str, group: str) -> Result:
+def result_of(
+    signed: common_pb2.Signed, report: pnode_pb2.UpdateReport, peer: str, group: str
+) -> Result:
     """Converts a statement with a valid signature. Raises MalformedError if it is impossible."""
     is_possible = (
         signed.ByteSize() <= STATEMENT_BYTES_MAX
-        and max(len(unit.fingerprint), len(unit.software)) <= FINGERPRINT_CHARS_MAX
-        and abs(unit.loss) <= METRIC_MAX
-        and unit.correct <= unit.answers <= METRIC_MAX
-        and all(0 <= total <= METRIC_MAX for _, total in unit.rollouts.ListFields())
+        and max(len(report.fingerprint), len(report.software)) <= FINGERPRINT_CHARS_MAX
+        and abs(report.loss) <= METRIC_MAX
+        and report.correct <= report.answers <= METRIC_MAX
+        and all(0 <= total <= METRIC_MAX for _, total in report.rollouts.ListFields())
     )
     if not is_possible:
         raise MalformedError("its result states impossible metrics")
     return Result(
         peer=peer,
         group=group,
-        digest=unit.update.digest,
-        fingerprint=unit.fingerprint,
-        loss=unit.loss,
-        answers=unit.answers,
-        correct=unit.correct,
+        digest=report.update.digest,
+        fingerprint=report.fingerprint,
+        loss=report.loss,
+        answers=report.answers,
+        correct=report.correct,
         signed=signed,
-        software=unit.software,
-        samples=samples_of(unit),
-        rollouts=unit.rollouts.SerializeToString(deterministic=True),
+        software=report.software,
+        samples=samples_of(report),
+        rollouts=report.rollouts.SerializeToString(deterministic=True),
     )

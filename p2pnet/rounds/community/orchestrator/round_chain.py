@@ -18,7 +18,7 @@ from p2pnet.rounds.orchestrator.round_ledger import RoundLedger
 from p2pnet.v1.pnode_pb2 import RoundStart
 
 DEFERRED_S_MAX = 50.0  # so that a crash loses at most a minute
-DEFERRED_MAX = 32  # rounds, whose units must all fit into a journal
+DEFERRED_MAX = 32  # rounds, whose reports must all fit into a journal
 
 
 class RoundChain:
@@ -47,9 +47,9 @@ class RoundChain:
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
         assert len(self.rounds) <= UNCOMMITTED_MAX
-        assert self.newest is None or self.newest.base in self._starts
+        assert self.newest is None or self.newest.digest in self._starts
         for earlier, later in pairwise(self.rounds):
-            assert later.start.base == earlier.result_digest
+            assert later.start.digest == earlier.result_digest
             assert later.phase is not Phase.COMMITTING
         for each in self.rounds:
             each.check()
@@ -150,15 +150,15 @@ class RoundChain:
         """Has the next round start from these weights, or with None from the last commit."""
         self.newest = start
         if start is not None:
-            self._starts.pop(start.base, None)  # so that it is listed last
-            self._starts[start.base] = start
+            self._starts.pop(start.digest, None)  # so that it is listed last
+            self._starts[start.digest] = start
 
     def recent(self) -> list[bytes]:
         """The digests of the newest weights, and of those that are only a few deltas behind."""
         digests: list[bytes] = []
         start = self.newest
         while start is not None and len(digests) <= DELTAS_MAX:
-            digests.append(start.base)
+            digests.append(start.digest)
             start = self._starts.get(start.previous)
         return digests
 

@@ -1,6 +1,6 @@
 """The deadlines of one round in a community. Sans-I/O.
 
-In an open swarm they follow from the first updates that arrive. Among strangers, fast peers could
+In a swarm they follow from the first updates that arrive. Among strangers, fast peers could
 then cut off the others, and a stalling majority could hold a round open. So here they are multiples
 of a *usual time* for the inner loop, which is tied to the time that a trusted node needs.
 """

@@ -85,7 +85,7 @@ class Trials:
 
     def starting_weights(self) -> list[bytes]:
         """The digests of the weights that the running trials start from."""
-        return [trial.start.base for trial in self.running.values()]
+        return [trial.start.digest for trial in self.running.values()]
 
     def advance(
         self, start: pnode_pb2.RoundStart | None, patience_s: float, ledger: RoundLedger
@@ -96,7 +96,7 @@ class Trials:
             if now >= trial.due or peer not in roster.by_peer:
                 del self.running[peer]
                 roster.late(peer)
-            elif trial.is_fetching and not roster.lacks_weights(peer, trial.start.base):
+            elif trial.is_fetching and not roster.lacks_weights(peer, trial.start.digest):
                 self.running[peer] = replace(trial, is_fetching=False, due=now + trial.patience_s)
         if roster.round != self._round:
             self._round, self._begun = roster.round, len(self.running)
@@ -119,7 +119,7 @@ class Trials:
     def ask(self, peer: str, request: pnode_pb2.RoundRequest) -> None:
         """Adds a peer's trial to a request."""
         start, assignment = self.running[peer].start, self.running[peer].assignment
-        request.after_step, request.base = start.step, start.base
+        request.after_step, request.start_digest = start.step, start.digest
         if (packed := assignment.to_proto()) is not None:
             request.assignment.CopyFrom(packed)
         else:
@@ -130,16 +130,19 @@ class Trials:
         trial = self.running.get(peer)
         if trial is None:
             return False
-        return request.base == trial.start.base and assignment_in(request) == trial.assignment
+        return (
+            request.start_digest == trial.start.digest
+            and assignment_in(request) == trial.assignment
+        )
 
     def reported(self, peer: str, signed: common_pb2.Signed) -> None:
         """Has a trusted node replay a trial. Raises MalformedError, ForgedError."""
         trial = self.running[peer]
-        signer, unit = rounds.open_update(signed, self._network.network_id, (trial.start.base,))
+        signer, report = rounds.open_update(signed, self._network.network_id, (trial.start.digest,))
         assigned = peer, trial.assignment, trial.assignment.steps
-        if (signer, assignment_of(unit), unit.steps) != assigned:
+        if (signer, assignment_of(report), report.steps) != assigned:
             raise MalformedError("sent an update for the wrong share")
-        update = result_of(signed, unit, peer, self._roster.trust.group_of(peer))
+        update = result_of(signed, report, peer, self._roster.trust.group_of(peer))
         del self.running[peer]
         self._measure_speed(peer, trial, update.load)
         task = Task(update, int(trial.start.step), trial.patience_s, Kind.TRIAL)

@@ -128,7 +128,7 @@ class CommunityVerification:
             if trust.is_screened(update.peer):
                 if is_picked or update.peer not in passed_screens:
                     tasks.append(Task(update, after, patience_s, Kind.REQUIRED, limit_s))
-            elif update.unit.assignment.is_gradient and update.peer not in passed_screens:
+            elif update.report.assignment.is_gradient and update.peer not in passed_screens:
                 # The outer step does not limit gradients, so no unusual one counts unverified.
                 tasks.append(Task(update, after, patience_s, Kind.REQUIRED, limit_s))
             elif is_picked:
@@ -258,12 +258,14 @@ class CommunityVerification:
         elif request.HasField("stability_test"):
             self.queue.tested(task, is_unstable=reply.unstable)
 
-    def _open_replay(self, peer: str, asked: pnode_pb2.Unit, reply: pnode_pb2.RoundReply) -> Result:
-        signer, unit = rounds.open_update(
-            reply.repeated, self._network.network_id, (asked.base,), asked.trainer
+    def _open_replay(
+        self, peer: str, asked: pnode_pb2.UpdateReport, reply: pnode_pb2.RoundReply
+    ) -> Result:
+        signer, report = rounds.open_update(
+            reply.repeated, self._network.network_id, (asked.start_digest,), asked.trainer
         )
-        result = result_of(reply.repeated, unit, peer, self._trust.group_of(peer))
-        is_same_loop = unit.steps == asked.steps and assignment_of(unit) == assignment_of(asked)
+        result = result_of(reply.repeated, report, peer, self._trust.group_of(peer))
+        is_same_loop = report.steps == asked.steps and assignment_of(report) == assignment_of(asked)
         if signer != peer or not is_same_loop:
             raise MalformedError("it has replayed another inner loop than it was asked to")
         self.check_build(result)
@@ -272,7 +274,7 @@ class CommunityVerification:
     def comparisons(self) -> list[pnode_pb2.Inspection]:
         """The comparisons that the aggregator should make."""
         return [
-            pnode_pb2.Inspection(unit=result.signed, reference=reference.signed)
+            pnode_pb2.Inspection(report=result.signed, reference=reference.signed)
             for _, result, reference in self.queue.comparisons()
         ]
 
@@ -287,7 +289,7 @@ class CommunityVerification:
         else:
             outcome = Outcome.MISSING
         for task, result, reference in self.queue.comparisons():
-            if result.signed == asked.unit and reference.signed == asked.reference:
+            if result.signed == asked.report and reference.signed == asked.reference:
                 self.queue.compared(task, result, reference, outcome)
 
     # Rulings and commits
@@ -371,7 +373,7 @@ class CommunityVerification:
         for update in updates:
             credit = credits.setdefault(update.peer, log_pb2.Credit(peer_id=update.peer))
             credit.updates += 1
-            credit.steps += update.unit.steps
+            credit.steps += update.report.steps
             credit.samples += update.samples
             self.trained_samples += update.samples
         return [credits[peer] for peer in sorted(credits)]

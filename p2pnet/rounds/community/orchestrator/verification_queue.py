@@ -188,7 +188,7 @@ class VerificationQueue:
 
     def starting_weights(self) -> list[bytes]:
         """The digests of the weights that the replays start from."""
-        return [task.update.unit.base for task in self._tasks]
+        return [task.update.report.start_digest for task in self._tasks]
 
     # Replays and comparisons
 

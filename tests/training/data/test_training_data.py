@@ -12,7 +12,7 @@ from small_network import small_graph
 from p2pnet.data.datasets import batches, steps_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.spec import load_spec
-from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.training_data import TrainingData
 
 
 def test_a_text_is_cut_to_the_networks_length(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""One round in an open swarm: who takes part, and which results count. Sans-I/O.
+"""One round in a swarm: who takes part, and which results count. Sans-I/O.
 
 Starting from the last commit, each peer trains the whole network locally for some steps (the inner
 loop). The change of its weights is its pseudo-gradient, or `update`. Once most of them have arrived

@@ -44,6 +44,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.language.data.row_dates import with_earlier_dates
 from p2pnet.language.data.sources import RecordSource
+from p2pnet.language.feedback.contributing import are_saved
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.training.data.opened_data import MEM_SCHEME, Mixture, OpenedData
 from p2pnet.v1.records_pb2 import Dataset
@@ -109,8 +110,6 @@ class TrainingData(OpenedData):
 
     async def tokenized_parts(self, session: Session, graph: CompiledGraph) -> list[TokenizedPart]:
         """The datasets that `samples` consists of; none if it has arrays. Raises like that."""
-        from p2pnet.language.feedback.contributing import are_saved
-
         await self.table_names(session)
         whole = await self.samples(session, graph)
         loaded = self._raw.loaded if isinstance(self._raw, Mixture) else {self: whole}
@@ -443,7 +442,7 @@ class TrainingData(OpenedData):
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             first = await datasets.download(session, dataset, holders, range(1))
             _, y = fit(graph, first.x, first.y)
-            if not held_out and len(dataset.about.parts) == 1:  # a first shard may have one class
+            if not held_out and len(dataset.about.shards) == 1:  # a first shard may have one class
                 check_learnable(y)
         else:
             x, y = await self.samples(session, graph)

@@ -1,4 +1,4 @@
-"""A peer's side of rounds in an open swarm: it trains, replays, and applies the outer step."""
+"""A peer's side of rounds in a swarm: it trains, replays, and applies the outer step."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ class LocalRound(HeldUpdates):
     """This host's work on one round.
 
     Attributes:
-        base: the starting point; None until it is loaded. `expected`: its prediction.
+        point: the starting point; None until it is loaded. `expected`: its prediction.
         work: the task that fetches, or applies the outer step.
         trains: the task that runs the inner loop of `assignment`.
-        progress, unit: the inner loop's progress and signed result.
-        counted, result: the new step and the units of the requested outer step, and its result.
+        progress, report: the inner loop's progress and signed result.
+        counted, result: the new step and the reports of the requested outer step, and its result.
     """
 
     after_step: int = -1
-    base: StartingPoint | None = None
+    point: StartingPoint | None = None
     expected: StartingPoint | None = None
     work: asyncio.Task[None] | None = None
     trains: asyncio.Task[None] | None = None
     assignment: Assignment | None = None
     progress: Progress = field(default_factory=Progress)
-    unit: common_pb2.Signed | None = None
+    report: common_pb2.Signed | None = None
     counted: tuple[object, ...] = ()
     result: pnode_pb2.RoundReply | None = None
     problem: RefusedError | None = None
@@ -58,8 +58,8 @@ class LocalRound(HeldUpdates):
             return False
         if wanted.positions:
             return wanted != self.assignment and not keep_work
-        # A new orchestrator divides the batch again: a smaller unit still counts, a larger one does
-        # not.
+        # A new orchestrator divides the batch again: a smaller update still counts, a larger one
+        # does not.
         return wanted.samples < self.assignment.samples
 
     def cancel(self) -> None:
@@ -69,7 +69,7 @@ class LocalRound(HeldUpdates):
 
 
 class OpenSwarmWorker:
-    """This host's work on one network of an open swarm. Runs on the gRPC thread."""
+    """This host's work on one network of a swarm. Runs on the gRPC thread."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class OpenSwarmWorker:
         self._local = LocalRound()  # the current round
         self._ahead: LocalRound | None = None  # the next one, while the current one is committed
         self._replaying: asyncio.Task[None] | None = None
-        self._repeats = b""  # the unit of the inner loop that is being replayed
+        self._repeats = b""  # the report of the inner loop that is being replayed
         self._repeated: common_pb2.Signed | None = None  # the result of that replay
         self._stored: list[list[bytes]] = []  # digests of the blobs stored for earlier rounds
         self._is_over = False
@@ -119,7 +119,7 @@ class OpenSwarmWorker:
             problem, local.problem = local.problem, None
             raise problem
         reply = self._trainer.reply(local.progress)
-        reply.MergeFrom(pnode_pb2.RoundReply(ready=local.base is not None, unit=local.unit))
+        reply.MergeFrom(pnode_pb2.RoundReply(ready=local.point is not None, report=local.report))
         if request.over and local.result is not None:
             reply.MergeFrom(local.result)
         if self._repeated is not None and request.repeat.payload == self._repeats:
@@ -138,19 +138,22 @@ class OpenSwarmWorker:
                 self._replaying.cancel()
             self._repeats, self._repeated = request.repeat.payload, None
             self._replaying = self._spawn(None, self._replay(request.repeat))
-        other = local.base is not None and request.base not in (b"", local.base.digest)
+        other = local.point is not None and request.start_digest not in (
+            b"",
+            local.point.digest,
+        )
         wanted = assignments.assignment_in(request)
         conflicts = local.conflicts_with(wanted, keep_work=request.keep_work)
         if request.after_step != local.after_step or other or conflicts:
             local = self._switch_to(int(request.after_step))
         busy = local.work is not None and not local.work.done()
-        if local.base is None:
+        if local.point is None:
             if not busy:
                 local.work = self._spawn(local, self._begin(local))
             return
         if request.over:
-            # After a takeover, the same units may lead to another step.
-            counted = request.new_step, *(unit.payload for unit in request.units)
+            # After a takeover, the same reports may lead to another step.
+            counted = request.new_step, *(report.payload for report in request.reports)
             if counted != local.counted:
                 # It is too late for this host's own result, or the set of counted results has
                 # changed.
@@ -160,12 +163,14 @@ class OpenSwarmWorker:
                 local.counted, local.result = counted, None
                 busy = False
             if local.result is None and not busy:
-                local.work = self._spawn(local, self._outer_step(local, local.base, request))
+                local.work = self._spawn(local, self._outer_step(local, local.point, request))
             return
-        if wanted and local.unit is None and (local.trains is None or local.trains.done()):
-            local.trains = self._spawn(local, self._train_own(local, local.base, wanted))
-        if not busy and len(request.units) > len(local.updates):
-            local.work = self._spawn(local, self._updates.fetch(local, local.base, request.units))
+        if wanted and local.report is None and (local.trains is None or local.trains.done()):
+            local.trains = self._spawn(local, self._train_own(local, local.point, wanted))
+        if not busy and len(request.reports) > len(local.updates):
+            local.work = self._spawn(
+                local, self._updates.fetch(local, local.point, request.reports)
+            )
 
     def _spawn(
         self, local: LocalRound | None, work: Coroutine[Any, Any, object]
@@ -201,18 +206,18 @@ class OpenSwarmWorker:
     # The work
 
     async def _begin(self, local: LocalRound) -> None:
-        history, base = await self._trainer.open_job(local.after_step)
+        history, point = await self._trainer.open_job(local.after_step)
         expected = local.expected
         if expected is None or (expected.digest, expected.net.guard) != (
-            base.digest,
-            base.net.guard,
+            point.digest,
+            point.net.guard,
         ):
             if local.trains is not None:
                 local.trains.cancel()
-            local.trains = local.unit = local.assignment = None
+            local.trains = local.report = local.assignment = None
             local.progress = Progress()
-            expected = await self._trainer.with_states(base)
-        local.base = expected
+            expected = await self._trainer.with_states(point)
+        local.point = expected
         needed = {ref.digest for ref in history.states.values()}
         needed.update(local.stored, *self._stored[-1:])
         for old in self._stored[:-1]:  # others may still fetch the last round's blobs
@@ -222,45 +227,49 @@ class OpenSwarmWorker:
         del self._stored[:-1]
 
     async def _train_own(
-        self, local: LocalRound, base: StartingPoint, assignment: Assignment
+        self, local: LocalRound, point: StartingPoint, assignment: Assignment
     ) -> None:
         me, local.assignment, local.progress = self._swarm.keypair.peer_id, assignment, Progress()
-        update, unit = await self._trainer.train(base, me, assignment, local.progress)
+        update, report = await self._trainer.train(point, me, assignment, local.progress)
         update = self._faults.pseudo_gradient(update, has_standing=False)
-        local.unit = await self._trainer.publish(base, unit, update, local.stored)
+        local.report = await self._trainer.publish(point, report, update, local.stored)
 
     async def _replay(self, signed: common_pb2.Signed) -> None:
         """Replays another peer's inner loop, of this round or an earlier one."""
-        trainer, base = self._trainer, self._local.base
+        trainer, point = self._trainer, self._local.point
         history = await trainer.log.history()
-        commits = {rounds.base_in(history, commit): commit for commit in history.commits.commits}
+        commits = {
+            rounds.start_digest_in(history, commit): commit for commit in history.commits.commits
+        }
         peer, stated = rounds.open_update(signed, self._network_id, commits)
-        if base is None or base.digest != stated.base:
-            base = await trainer.with_states(await trainer.load(history, commits[stated.base]))
+        if point is None or point.digest != stated.start_digest:
+            point = await trainer.with_states(
+                await trainer.load(history, commits[stated.start_digest])
+            )
         assignment, progress = assignments.assignment_of(stated), Progress(steps_max=stated.steps)
-        update, unit = await trainer.train(base, peer, assignment, progress)
-        unit.trainer, unit.update.digest = peer, keys.sha256(update)
-        if unit.fingerprint != stated.fingerprint:
-            theirs = await self._updates.read(self._local, base, peer, stated)
-            near, start = outer_step.is_near, base.start
+        update, report = await trainer.train(point, peer, assignment, progress)
+        report.trainer, report.update.digest = peer, keys.sha256(update)
+        if report.fingerprint != stated.fingerprint:
+            theirs = await self._updates.read(self._local, point, peer, stated)
+            near, start = outer_step.is_near, point.start
             if await asyncio.to_thread(near, start.graph, start.states, update, theirs):
-                unit.update.digest = stated.update.digest
-        self._repeated = trainer.sign(unit)
+                report.update.digest = stated.update.digest
+        self._repeated = trainer.sign(report)
 
     async def _outer_step(
         self,
         local: LocalRound,
-        base: StartingPoint,
+        point: StartingPoint,
         request: pnode_pb2.RoundRequest,
     ) -> None:
         """Applies the outer step to the pseudo-gradients that count, and stores the new states."""
-        if missing := await self._updates.fetch(local, base, request.units):
+        if missing := await self._updates.fetch(local, point, request.reports):
             local.result = pnode_pb2.RoundReply(missing=sorted(missing))
             return
-        counted = [keys.peer_id_of(unit.public_key) for unit in request.units]
-        step, net = request.new_step or local.after_step + request.steps, base.net
+        counted = [keys.peer_id_of(report.public_key) for report in request.reports]
+        step, net = request.new_step or local.after_step + request.steps, point.net
         try:
-            states, outer = await self._updates.combine(local, base, counted, step)
+            states, outer = await self._updates.combine(local, point, counted, step)
         except (MalformedError, UsageError) as error:
             # A refusal would remove this host from the vote, and leave it to the updates' authors.
             logger.warning("the updates of a round cannot be applied: %s", error)
@@ -269,8 +278,8 @@ class OpenSwarmWorker:
         if assignment := assignments.next_assignment_in(request):
             # Start the next inner loop now: storing and committing the states takes a second or
             # more.
-            next_base = await asyncio.to_thread(base.next_base, step, states)
-            ahead = self._ahead = LocalRound(step, expected=next_base)
-            ahead.trains = self._spawn(ahead, self._train_own(ahead, next_base, assignment))
+            next_point = await asyncio.to_thread(point.next_point, step, states)
+            ahead = self._ahead = LocalRound(step, expected=next_point)
+            ahead.trains = self._spawn(ahead, self._train_own(ahead, next_point, assignment))
         refs = await self._updates.store(local, net, states)
         local.result = pnode_pb2.RoundReply(states=refs, invalid=sorted(outer.invalid))

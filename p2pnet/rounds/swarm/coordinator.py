@@ -2,7 +2,7 @@
 
 Any peer with enough memory takes part, from the next round on. The orchestrator polls each peer:
 first to get ready, then for its inner loop, and finally to apply the outer step to the accepted
-pseudo-gradients ("units"). `Round` decides which are accepted. `RoundVerification` decides who
+pseudo-gradients. `Round` decides which are accepted. `RoundVerification` decides who
 recomputes whose work, which may overlap with the next round.
 """
 
@@ -25,7 +25,15 @@ from p2pnet.rounds.algorithm.assignments import (
     assignment_in,
     samples_of,
 )
-from p2pnet.rounds.open_swarm.round import (
+from p2pnet.rounds.orchestrator import job_timeline
+from p2pnet.rounds.orchestrator.participants import Participant, Participants
+from p2pnet.rounds.orchestrator.round_commits import with_holders
+from p2pnet.rounds.orchestrator.round_ledger import RoundLedger
+from p2pnet.rounds.orchestrator.round_status import round_detail, round_status
+from p2pnet.rounds.orchestrator.round_strategy import INCOMPLETE, RoundStrategy, opened
+from p2pnet.rounds.planning.round_planner import plan_round
+from p2pnet.rounds.planning.step_cost import StepCost
+from p2pnet.rounds.swarm.round import (
     Commit,
     Event,
     Failed,
@@ -39,15 +47,7 @@ from p2pnet.rounds.open_swarm.round import (
     Verified,
     WrapUp,
 )
-from p2pnet.rounds.open_swarm.verification import Finding, RoundVerification, SignedUpdate
-from p2pnet.rounds.orchestrator import job_timeline
-from p2pnet.rounds.orchestrator.participants import Participant, Participants
-from p2pnet.rounds.orchestrator.round_commits import with_holders
-from p2pnet.rounds.orchestrator.round_ledger import RoundLedger
-from p2pnet.rounds.orchestrator.round_status import round_detail, round_status
-from p2pnet.rounds.orchestrator.round_strategy import INCOMPLETE, RoundStrategy, opened
-from p2pnet.rounds.planning.round_planner import plan_round
-from p2pnet.rounds.planning.step_cost import StepCost
+from p2pnet.rounds.swarm.verification import Finding, RoundVerification, SignedUpdate
 from p2pnet.rounds.timings import IDLE_POLL_S
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 from p2pnet.verification.verifier_shell import NodeVerifier
@@ -70,7 +70,7 @@ class DilocoTraining(RoundStrategy):
         self._workers = Participants(network)
         self._round: Round | None = None
         self._ledger: RoundLedger  # set when a job begins
-        self._base = b""
+        self._start_digest = b""
         self._after = self._new_step = 0  # the steps before and after the round
         self._made: dict[str, common_pb2.Signed] = {}  # signed pseudo-gradients, by peer
         self._updates: tuple[common_pb2.Signed, ...] = ()  # the accepted ones, once that is decided
@@ -237,7 +237,7 @@ class DilocoTraining(RoundStrategy):
         self._ledger.begin(plan)
         shares = {peer: each.samples for peer, each in plan.assignments.items()}
         assert network.history.commit is not None
-        self._base = rounds.base_in(network.history, network.history.commit)
+        self._start_digest = rounds.start_digest_in(network.history, network.history.commit)
         self._updates = ()
         self._made.clear()
         # Include peers that are still getting ready; otherwise the quickest would be the majority.
@@ -281,9 +281,9 @@ class DilocoTraining(RoundStrategy):
             after_step=self._after
             if takes_part or not self._may_commit
             else network.committed_step,
-            units=(self._updates or self._made.values()) if takes_part else (),
+            reports=(self._updates or self._made.values()) if takes_part else (),
             over=over,
-            base=self._base if takes_part else b"",
+            start_digest=self._start_digest if takes_part else b"",
             repeat=None if task is None else task.made.signed,
         )
         if takes_part:
@@ -300,28 +300,28 @@ class DilocoTraining(RoundStrategy):
     ) -> None:
         """Handles a reply from a peer of the current round."""
         network = self._network
-        if request.over and list(request.units) == list(self._updates) and _has_outer_step(reply):
+        if request.over and list(request.reports) == list(self._updates) and _has_outer_step(reply):
             worker.states = dict(reply.states)
             digest = rounds.digest_of(worker.states) if worker.states else b""
             told = OuterStepDone(host, digest, tuple(reply.missing), tuple(reply.invalid))
             self._feed_round(told)
         elif host not in self._assignments or not assignment_in(request):
             return
-        elif reply.HasField("unit") and host not in self._made:
+        elif reply.HasField("report") and host not in self._made:
             try:
-                unit = self._open_update(host, reply.unit, self._base, self._ledger)
+                report = self._open_update(host, reply.report, self._start_digest, self._ledger)
             except RemoteError as error:  # it still votes on the outer step
                 self._feed_round(Failed(host, str(error)))
                 return
-            self._made[host], count = reply.unit, samples_of(unit)
+            self._made[host], count = reply.report, samples_of(report)
             seconds = self._workers.trained(host, count, reply.seconds, network.now - self._began)
-            cost = StepCost.of(count, unit.steps, seconds, reply.fixed_seconds)
+            cost = StepCost.of(count, report.steps, seconds, reply.fixed_seconds)
             self._times.reported(count, seconds, network.now - self._began, cost)
-            made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
+            made = SignedUpdate(host, report.update.digest, report.fingerprint, reply.report)
             waits = self._verifier is not None and self._verifier.sample(
                 made, self._after, seconds, self._workers.verifiers()
             )
-            self._feed_round(Finished(host, count, waits, unit.steps))
+            self._feed_round(Finished(host, count, waits, report.steps))
         elif host not in self._made:
             steps = min(reply.steps, self._ledger.plan.steps)
             passes = min(
@@ -358,16 +358,16 @@ class DilocoTraining(RoundStrategy):
         task = next((c for c in self._verifier.tasks if c.made.signed == request.repeat), None)
         if task is None or task.by != host:
             return
-        first = pnode_pb2.Unit.FromString(request.repeat.payload)
+        first = pnode_pb2.UpdateReport.FromString(request.repeat.payload)
         try:
-            peer, unit = rounds.open_update(
-                reply.repeated, self._network.network_id, (first.base,), task.made.peer
+            peer, report = rounds.open_update(
+                reply.repeated, self._network.network_id, (first.start_digest,), task.made.peer
             )
         except RemoteError as error:
             self._network.hosts.exclude_temporarily(host, self._network.now)
             logger.info("peer %s sent an invalid recomputation: %s", short(host), error)
             return
-        made = SignedUpdate(peer, unit.update.digest, unit.fingerprint, reply.repeated)
+        made = SignedUpdate(peer, report.update.digest, report.fingerprint, reply.repeated)
         if peer == host:
             self._apply_finding(self._verifier.recomputed(task, made, self._workers.verifiers()))
 
@@ -384,9 +384,9 @@ class DilocoTraining(RoundStrategy):
             for peer, part in self._open.parts.items():
                 if part.unsure and not self._verifier.awaits(peer, self._after):
                     self._feed_round(Verified(peer))
-        for peer, units in found.faulty.items():
+        for peer, reports in found.faulty.items():
             if peer not in network.hosts.quarantined:
-                network.quarantine(log_pb2.Verdict(host=peer, step=found.after, units=units))
+                network.quarantine(log_pb2.Verdict(host=peer, step=found.after, reports=reports))
 
     def _feed_round(self, event: Event) -> None:
         assert self._round is not None
@@ -410,7 +410,7 @@ class DilocoTraining(RoundStrategy):
                     self._ended(self._round, self._after, why)
 
     def _conclude(self, peers: tuple[str, ...]) -> None:
-        """Fixes the units that count, and with them the round's last step and the next round."""
+        """Fixes the reports that count, and with them the round's last step and the next round."""
         assert self._round is not None
         now, self._updates = self._network.now, tuple(self._made[peer] for peer in peers)
         self._concluded_at = now
