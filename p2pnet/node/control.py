@@ -10,10 +10,12 @@ import dataclasses
 import functools
 import json
 import math
+import os
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
+import psutil
 import trio
 
 from p2pnet.base import clock
@@ -284,7 +286,7 @@ class Control:
 
     async def _leave(self, request: pb.LeaveRequest, caller: Caller) -> pb.LeaveReply:
         self.node.trio_token.run_sync_soon(self.node.stop.set)
-        return pb.LeaveReply()
+        return pb.LeaveReply(pid=os.getpid(), created_at=psutil.Process().create_time())
 
     async def _events(
         self, request: pb.EventsRequest, caller: Caller

@@ -28,17 +28,17 @@ yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmati
 def leave(data_dir: Path) -> None:
     """Stop the local node gracefully, after relocating its VNodes.
 
-    Returns immediately; the node exits within 30 s. If a community depends on it, this says so.
-    Its files stay: see `p2pnet community leave`.
+    This returns when the node has stopped, so its files can then be copied. They stay: see `p2pnet
+    community leave`. If a community depends on the node, this says so.
     """
-    from p2pnet.v1 import control_pb2
+    from p2pnet.cli.node.stopping import stop_node
 
     with query(data_dir) as client:
         if member := membership_or_warn(DataDir(data_dir).path):
             alive = {each.peer_id for each in client.run(client.session.live_member_records())}
             warn(member.outage(alive))
-        client.run(client.session.ask_node(control_pb2.LeaveRequest()))
-    click.echo("The node is leaving.")
+    stop_node(DataDir(data_dir).path)
+    click.echo("The node has stopped.")
 
 
 def membership_or_warn(data_dir: Path) -> Membership | None:

@@ -52,6 +52,7 @@ def test_node_shuts_down_gracefully(alone: Swarm, how: str) -> None:
     if how == "leave":
         left = alone.cli("leave", node=node)
         assert (left.rc, left.err) == (0, "")
+        assert node.process.popen.poll() == 0
     elif how == "end of the parent":
         assert node.process.popen.stdin is not None
         node.process.popen.stdin.close()

@@ -38,9 +38,8 @@ def test_a_backup_that_is_older_than_what_members_have_seen(tmp_path: Path) -> N
         wait_for_seat(member := swarm.join(link))
 
         assert swarm.cli("leave", node=ann).rc == 0
-        ann.process.wait()
-        ann.end()
         shutil.copytree(ann.data_dir, tmp_path / "backup")
+        ann.end()
         ann = swarm.join(data_dir=ann.data_dir)
         train_with(ann, member)
         ann.client.propose(release="latest", compare=False)
