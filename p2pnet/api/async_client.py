@@ -362,9 +362,9 @@ class AsyncClient(Governance, ModelImporter):
         graph, remembered = await network.graph(), await network._data.names()
         return await preview(self.session, graph, ref, *options, remembered)
 
-    async def datasets(self) -> list[dict[str, Any]]:
-        """Lists the datasets that members store, as `p2pnet data list --json` prints them."""
-        rows = await with_timeout(list_rows(self.session), LIST_NETWORKS_S)
+    async def datasets(self, *, internal: bool = False) -> list[dict[str, Any]]:
+        """Lists people's datasets, as `p2pnet data list --json`; with `internal`, as `--all`."""
+        rows = await with_timeout(list_rows(self.session, internal=internal), LIST_NETWORKS_S)
         return sorted(rows, key=lambda row: (row["name"], row["dataset_id"]))
 
     async def dataset(self, name: str) -> dict[str, Any]:

@@ -24,6 +24,13 @@ if TYPE_CHECKING:
     from p2pnet.api.blocking import Client
 
 _DAY = "%Y-%m-%d"
+_STATES = {
+    "new": "new, not in the mix",
+    "proposed": "was proposed, not in the mix",
+    "excerpt_in_mix": "an excerpt of it is in the mix",
+    "removed": "removed from the mix",
+    None: "not in the mix",
+}
 
 
 @click.group(cls=CommandGroup, example="data register club.csv --name club")
@@ -43,7 +50,12 @@ def data() -> None:
     records: their number, only if it holds conversations or texts for any model
     excerpt_of: only if it is a part of a contribution, the id of that
     documents: their number, only for a text, whose `samples` are bytes
-    community, by_governor, in_mix, weight, expires_at_ms: only in a community
+    author: its owner's key; of an excerpt, that of the contribution's owner
+    author_name, author_node: that user's machine, as in `members`; null if unknown
+    internal: whether only `data list --all` shows it
+    community, by_governor, in_mix, weight, expires_at_ms, state: only in a community
+    state: new (it awaits a governor), proposed (but not decided), in_mix, excerpt_in_mix,
+        removed (or replaced), or null for a governor's other data
     """
 
 
@@ -125,12 +137,16 @@ def _contribution_lines(row: dict[str, Any], readers: str) -> Iterator[str]:
 
 
 @data.command("list", example="data list")
+@click.option(
+    "--all", "internal", is_flag=True,
+    help="Include p2pnet's own datasets, such as tokenizers, adapters and jobs' samples.",
+)  # fmt: skip
 @client_options
-def list_(common: CommonOptions) -> None:
-    """List the datasets that the swarm's members store."""
+def list_(internal: bool, common: CommonOptions) -> None:
+    """List the datasets that people have registered, with their authors."""
     with common.connect() as client:
-        rows = client.datasets()
-    none = "No member stores a dataset: register one with `p2pnet data register`."
+        rows = client.datasets(internal=internal)
+    none = "Nobody has registered a dataset: `p2pnet data register` does that."
     common.print(rows, map(_line, rows), none)
 
 
@@ -415,7 +431,7 @@ def _stored_on(row: dict[str, Any], holder: str) -> str:
 
 
 def _line(row: dict[str, Any]) -> str:
-    from p2pnet.base.keys import short
+    from p2pnet.data.dataset_json import author_text
 
     tokens = f"{counted(row['tokens'], 'token')}, " if "tokens" in row else ""
     what = f"{_count(row)}, {tokens}{format_size(row['size_bytes'])}"
@@ -423,9 +439,9 @@ def _line(row: dict[str, Any]) -> str:
         return what
     name = row["name"] or "(a job's samples)"
     line = f"{name}  {row['dataset_id']}  {what}, on {counted(len(row['keepers']), 'peer')}"
+    line += f", from {author_text(row)}"
     if "community" not in row:
         return line
-    use = f"in the mix with weight {row['weight']:g}" if row["in_mix"] else "not in the mix"
+    use = f"in the mix with weight {row['weight']:g}" if row["in_mix"] else _STATES[row["state"]]
     until = f", expires {date_text(row['expires_at_ms'], _DAY)}" if row["expires_at_ms"] else ""
-    who = f"{'governor' if row['by_governor'] else 'member'} {short(row['owner'])}"
-    return f"{line}, from {who}, {use}{until}"
+    return f"{line}, {use}{until}"

@@ -16,6 +16,7 @@ from p2pnet.base.progress_shell import timeouts_paused
 from p2pnet.base.tasks import ask_each, call_each, cancellable
 from p2pnet.base.waits import working
 from p2pnet.client.connection import online_trusted, raise_refusal
+from p2pnet.client.machine_names import name_in_community
 from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
 from p2pnet.data import token_shards
@@ -86,7 +87,8 @@ async def register(
         UnreachableError: no peer can store it.
     """
     await check_name_free(session, owner, name)
-    dataset = await sign(owner, name, samples := Samples(x, y, names), facts)
+    samples, author_name = Samples(x, y, names), await name_in_community(session) if name else ""
+    dataset = await sign(owner, name, samples, facts, author_name)
     await upload(session, dataset, samples)
     return dataset
 
@@ -109,11 +111,13 @@ async def check_name_free(session: Session, owner: KeyPair, name: str) -> None:
         raise UsageError(f"a dataset named {name!r} exists already: use another name")
 
 
-async def sign(owner: KeyPair, name: str, samples: Samples, facts: Facts) -> OpenDataset:
+async def sign(
+    owner: KeyPair, name: str, samples: Samples, facts: Facts, author_name: str = ""
+) -> OpenDataset:
     """Signs a dataset's description, which fixes its id. Raises UsageError if it is too large."""
     with working("dividing the data into shards"):
         about = await cancellable(_describe, samples, facts)
-    about.name, about.created_at_ms = name, wall_ms()
+    about.name, about.author_name, about.created_at_ms = name, author_name, wall_ms()
     about.expires_at_ms = 0 if name else about.created_at_ms + NAMELESS_KEPT_MS
     with reraised(MalformedError, as_=UsageError):
         return sign_dataset(owner, about)

@@ -158,10 +158,5 @@ async def forget(session: Session, network_id: str, key: KeyPair) -> None:
         logger.info("the names of network %s could not be deleted: %s", network_id, error)
 
 
-def is_of_network(dataset: OpenDataset) -> bool:
-    """Whether a dataset holds a network's names or comparison, and not training data."""
-    return bool(dataset.about.names_of) or dataset.about.HasField("comparison")
-
-
 def _name(network_id: str) -> str:
     return f"names-of-{network_id}"

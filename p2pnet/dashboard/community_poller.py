@@ -36,6 +36,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.excerpts import Statuses, original_of
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
+from p2pnet.storage.contributions import states_of
 from p2pnet.v1.gossip_pb2 import MemberRecord
 
 LOCAL_EVERY_S = 2.0
@@ -222,14 +223,14 @@ async def waiting_datasets(session: Session) -> list[dict[str, Any]]:
     held, statuses = await datasets.held_by_trusted(session, community)
     if statuses is None:
         raise UnreachableError(NO_TRUSTED)
-    mix, waiting = community.mix, []
-    listed = (held[name][0] for name in held if statuses[name].was_listed or name in mix)
-    accepted = {original_of(dataset, statuses).dataset_id for dataset in listed}
-    for name, (dataset, _) in sorted(held.items(), key=lambda row: row[1][0].about.created_at_ms):
-        is_contribution = not statuses[name].by_governor or community_view.is_from_page(dataset)
-        is_excerpt = original_of(dataset, statuses).dataset_id != name
-        if is_contribution and not is_excerpt and name not in accepted:
-            waiting.append(name)
+    found = sorted((dataset for dataset, _ in held.values()), key=lambda it: it.about.created_at_ms)
+    states = states_of(found, statuses, community.mix)
+    waiting = [
+        each.dataset_id
+        for each in found
+        if states[each.dataset_id] in ("new", "proposed")
+        if original_of(each, statuses).dataset_id == each.dataset_id
+    ]
     described = await _describe(session, waiting, held, statuses)
     return [{"id": name, **row} for name, row in described.items()]
 

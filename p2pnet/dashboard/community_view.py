@@ -14,10 +14,8 @@ from p2pnet.community.charters.charter_text import changes_text
 from p2pnet.community.membership.credits import shares_of
 from p2pnet.dashboard.local_view import pick
 from p2pnet.data.dataset_json import count_of
-from p2pnet.data.stored_records import holds_chat_examples
 from p2pnet.platforms.terminal import command_line
 from p2pnet.records.community import Community
-from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
 from p2pnet.records.service import Service
@@ -139,11 +137,6 @@ def trainers_of(credits: Sequence[Row], me: str) -> dict[str, Any]:
         if place < CONTRIBUTORS_MAX or row["peer_id"] == me
     ]
     return {"rows": rows, "count": len(ranked), "in_rounds": any(row["samples"] for row in credits)}
-
-
-def is_from_page(dataset: OpenDataset) -> bool:
-    """Whether it was contributed in a browser, and so is meant for the mix even if a governor's."""
-    return holds_chat_examples(dataset.about) or dataset.about.is_from_page
 
 
 def datasets_of(

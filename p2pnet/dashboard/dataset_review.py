@@ -16,7 +16,6 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import runs_in
 from p2pnet.client.session import Session
 from p2pnet.community.charters.left_out import ExampleKeys, are_versions, read_left_out
-from p2pnet.dashboard.community_view import is_from_page
 from p2pnet.dashboard.record_view import fields_json
 from p2pnet.data.stored_records import Fields, holds_records
 from p2pnet.data.token_samples import samples_of
@@ -151,7 +150,7 @@ class _OtherDataReader:
         return (
             self._community.is_by_governor(other)
             and holds_records(other.about)
-            and not is_from_page(other)
+            and not other.is_from_page
             and original_of(other, self._statuses).dataset_id == other.dataset_id
             and not self._is_version(other)
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pnet.base.keys import peer_id_of, sha256
+from p2pnet.base.keys import peer_id_of, sha256, short
 from p2pnet.data.fitting import holds_text
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.token_shards import holds_tokens
@@ -54,6 +54,12 @@ def count_of(row: Mapping[str, Any]) -> tuple[int, str]:
     if "documents" in row:
         return row["documents"], "document"
     return row["samples"], "record" if "records" in row else "sample"
+
+
+def author_text(row: Mapping[str, Any]) -> str:
+    """A listed dataset's author. Names are self-chosen, so it has the id that `members` shows."""
+    key = short(row["author_node"] or row["author"])
+    return f"{row['author_name']} ({key})" if row["author_name"] else key
 
 
 def _tokens_json(tokens: records_pb2.Tokens) -> dict[str, Any]:

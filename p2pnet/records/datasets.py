@@ -56,6 +56,18 @@ class OpenDataset:
         """Whether it has a model's tokenizer, adapter or names, instead of training data."""
         return self.about.is_tokenizer or self.about.is_adapter or bool(self.about.names_of)
 
+    @property
+    def is_internal(self) -> bool:
+        """Whether p2pnet has made it for its own use, and no person has registered it."""
+        about = self.about
+        is_governance = about.is_left_out_list or about.HasField("comparison")
+        return self.is_model_file or is_governance or not about.name
+
+    @property
+    def is_from_page(self) -> bool:
+        """Whether it was contributed in a browser, and so is meant for the mix, whoever did."""
+        return self.about.records.are_chat_examples or self.about.is_from_page
+
     def is_named(self, name: str) -> bool:
         """Whether this is its id or its name. A name that looks like an id never matches."""
         return name == (self.dataset_id if is_network_id(name) else self.about.name)
@@ -75,12 +87,19 @@ def source_text(about: records_pb2.Dataset) -> str:
     return SOURCE_SEPARATOR.join(source.reference for source in about.sources)
 
 
+def sources_digest(about: records_pb2.Dataset) -> bytes:
+    """Identifies all that a dataset was made from, with weights and ranges, in any order."""
+    references = sorted(source.reference for source in about.sources)
+    return about.sources_digest or keys.sha256("\0".join(references).encode())
+
+
 def _limit_sources(about: records_pb2.Dataset) -> None:
     chars = -len(SOURCE_SEPARATOR)
     for number, source in enumerate(about.sources):
         source.reference = source.reference[:SOURCE_CHARS_MAX]
         chars += len(SOURCE_SEPARATOR + source.reference)
         if chars > SOURCE_CHARS_MAX:
+            about.sources_digest = sources_digest(about)
             del about.sources[number:]
             about.has_more_sources = True
             return

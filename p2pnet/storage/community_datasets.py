@@ -35,6 +35,7 @@ from p2pnet.records.charter import LAPSE_MS_MAX
 from p2pnet.records.community import Community
 from p2pnet.records.dataset_sources import copies_of, has_source
 from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop, sign_drop
+from p2pnet.records.excerpts import original_of
 from p2pnet.records.manifest import TRUSTED_MAX
 from p2pnet.records.seats import BANNED_TEXT
 from p2pnet.storage import contributions
@@ -324,6 +325,8 @@ class CommunityDatasets(DatasetService):
             self._statuses[name] = contributions.new_status(community, dataset, "", now_ms)
         if (status := self._statuses.get(name)) is not None:
             contributions.review(community, status, dataset, now_ms)
+            original = self._statuses.get(original_of(dataset, self._statuses).dataset_id, status)
+            original.was_listed |= status.was_listed  # or it looks new when its excerpt is gone
         return status
 
     async def _fetch(

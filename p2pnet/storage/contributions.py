@@ -12,6 +12,7 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.base.units import format_size
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.excerpts import Statuses, original_of
 from p2pnet.v1.data_pb2 import DatasetStatus
 
 PENDING_MS = 30 * 86400 * 1000
@@ -64,6 +65,34 @@ def pending(community: Community, statuses: Iterable[DatasetStatus]) -> list[Dat
     """The members' datasets that the charter does not list."""
     listed = community.mix
     return [each for each in statuses if not (each.by_governor or each.dataset_id in listed)]
+
+
+def states_of(
+    datasets: Collection[OpenDataset], statuses: Statuses, mix: Collection[str]
+) -> dict[str, str | None]:
+    """What governors have done with each dataset that has a status, by id.
+
+    It is "new", "proposed", "in_mix", "excerpt_in_mix" or "removed"; None for a governor's data
+    that was never meant for the mix. What they do with an excerpt counts for its original too.
+    """
+    known = {each.dataset_id: each for each in datasets if each.dataset_id in statuses}
+    with_excerpts = {name: [statuses[name]] for name in known}
+    for name, dataset in known.items():
+        if (original := original_of(dataset, statuses).dataset_id) != name and original in known:
+            with_excerpts[original].append(statuses[name])
+
+    def state_of(name: str) -> str | None:
+        dataset, versions = known[name], with_excerpts[name]
+        if any(each.dataset_id in mix for each in versions):
+            return "in_mix" if name in mix else "excerpt_in_mix"
+        if any(each.was_listed for each in versions):
+            return "removed"
+        if any(each.proposed_until_ms for each in versions):
+            return "proposed"
+        is_offered = dataset.is_from_page and not dataset.about.records.HasField("excerpt_of")
+        return "new" if is_offered or not statuses[name].by_governor else None
+
+    return {name: state_of(name) for name in known}
 
 
 def why_over_member_limit(

@@ -53,7 +53,7 @@ async def test_an_example_stays_out_until_it_is_put_back(tmp_path: Path) -> None
         await club.propose(add_data=f"{again}#without=none")
         await club.propose(add_data=await contribute(club.eve, C, B))
         assert await trained(club) == ["b", "cb"]
-        assert sum("left-out" in row["name"] for row in await club.ann.datasets()) == 1
+        assert sum("left-out" in row["name"] for row in await club.ann.datasets(internal=True)) == 1
 
 
 @in_virtual_time

@@ -54,7 +54,7 @@ async def test_a_merged_release_still_exports_its_adapter(model: Path, tmp_path:
         wanted = await adapter.export(tmp_path / "trained")
         await club.decide(release=STEP, of=adapter.name)
         await adapter.cancel()
-        for name in [row["name"] for row in await club.ann.datasets()]:  # tokenizers, the adapter
+        for name in [row["name"] for row in await club.ann.datasets(internal=True)]:
             with pytest.raises(UsageError, match="needs it, until `p2pnet cancel"):
                 await club.ann.drop_data(name)
         release = await club.eve.network(club.charter)
@@ -71,7 +71,8 @@ async def test_a_merged_release_still_exports_its_adapter(model: Path, tmp_path:
         await club.decide(access={"export": "owner"})
         with pytest.raises(RefusedError):
             await release.export(tmp_path / "stolen")
-        (stored,) = (row for row in await club.eve.datasets() if row["name"].startswith("adapter-"))
+        rows = await club.eve.datasets(internal=True)
+        (stored,) = (row for row in rows if row["name"].startswith("adapter-"))
         public = (await club.eve.samples(stored["name"]))[0].tobytes()
         assert not any(weight.tobytes() in public for weight in wanted.values())
 

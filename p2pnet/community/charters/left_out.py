@@ -209,7 +209,7 @@ async def _store(
     facts.records.excerpt_of.author = original.author
     facts.records.excerpt_of.dataset_id = original.dataset_id
     name = f"{excerpt.name[:_NAME_CHARS_KEPT]}-part-{secrets.token_hex(2)}"
-    about = deepcopy((await datasets.sign(governor, name, samples, facts)).about)
+    about = deepcopy((await datasets.sign(governor, name, samples, facts, whole.author_name)).about)
     # Outside the mix it expires like its original, since its author cannot delete it.
     about.expires_at_ms = about.created_at_ms + PENDING_MS
     await datasets.upload(session, dataset := sign_dataset(governor, about), samples)

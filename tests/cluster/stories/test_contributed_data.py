@@ -53,7 +53,7 @@ def test_contribute_review_and_train(tmp_path: Path) -> None:
         trained = swarm.cli(*train, "--epochs", "1", "--validate", str(chats), node=founder)
         assert "training on the mix of club: facts#weight=2" in trained.err
         assert "facts with weight 2: " in trained.err
-        assert "(a job's samples)" in swarm.cli("data", "list", node=founder).out
+        assert "(a job's samples)" in swarm.cli("data", "list", "--all", node=founder).out
         assert trained.lines[-1]["steps"] == 2 * len(rows) // 4
         assert any(line.get("event") == "validated" for line in trained.lines)
 
@@ -63,4 +63,5 @@ def test_contribute_review_and_train(tmp_path: Path) -> None:
         said = swarm.cli("data", "drop", "facts", node=member).out
         assert "They also delete 2 datasets that jobs made from it" in said  # with the rehearsal
         assert "club@v1 learned from it" in said
-        assert not [row for row in member.client.datasets() if facts["dataset_id"] in row["source"]]
+        rows = member.client.datasets(internal=True)
+        assert not [row for row in rows if facts["dataset_id"] in row["source"]]
