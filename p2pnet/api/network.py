@@ -13,6 +13,7 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.network_handle import Connected, NetworkHandle
 from p2pnet.client.networks import NetworkInfo, check_owner
+from p2pnet.community.releases import release_pruning
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -226,7 +227,7 @@ class NetworkBase:
         """
         await self.abandon()
         session, owner = self._client.session, self._client.owner()
-        await with_timeout(ownership.cancel(session, self.info, owner, reason))
+        await with_timeout(release_pruning.cancel(session, owner, self.info, reason))
         await names.forget(session, self.info.network_id, owner)
 
 

@@ -9,11 +9,13 @@ from dataclasses import replace
 from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.client.session import GONE, Session
 from p2pnet.client.signed_lists import revoked_by
+from p2pnet.community.charters import governed_networks
 from p2pnet.community.charters.appointments import Appointments, Directory, as_id
 from p2pnet.community.charters.charter_actions import Governed
 from p2pnet.community.migration.community_logs import networks_of
 from p2pnet.community.migration.succession import manifest_of
 from p2pnet.errors import RemoteError
+from p2pnet.log.frozen import is_community_release
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import check_confirmed
@@ -43,7 +45,8 @@ async def appoint(
     """Returns the changes that a governor means.
 
     A removed governor's networks are listed, so that they remain the community's. They also end,
-    and continue under another owner, since an owner may still train and revert them.
+    and continue under another owner, since an owner may still train and revert them. Those that
+    the governors have dropped stay behind.
 
     Raises:
         UsageError: see `Directory.changes` and `check_confirmed`.
@@ -65,9 +68,28 @@ async def appoint(
         await _warn_of_lapsing_revocations(
             session, community, list(map(peer_id_of, changes.remove))
         )
-    logs = await networks_of(session, community) if changes.remove else ()
-    theirs = tuple(log.network_id for log in logs if manifest_of(log).owner in changes.remove)
+    theirs = await _networks_to_move(session, state, changes.remove) if changes.remove else ()
     return replace(changes, networks=theirs, new_generation=bool(theirs))
+
+
+async def _networks_to_move(
+    session: Session, state: Governed, owners: Sequence[bytes]
+) -> tuple[str, ...]:
+    assert state.community is not None
+    dropped, found = await governed_networks.dropped(session, state), []
+    for log in await networks_of(session, state.community):
+        if (manifest := manifest_of(log)).owner not in owners:
+            continue
+        is_listed = not {*log.lineage}.isdisjoint(state.current.networks)
+        # A superseded release is listed only for a move, and is kept until it is pruned.
+        if is_listed or dropped.isdisjoint(log.lineage) or is_community_release(manifest):
+            found.append(log.network_id)
+        else:
+            logger.warning(
+                "%s was dropped, so it does not move. It stays on the present trusted nodes' "
+                "disks, unless its owner runs `p2pnet cancel` on it first", manifest.name,
+            )  # fmt: skip
+    return tuple(found)
 
 
 async def _warn_of_lapsing_revocations(

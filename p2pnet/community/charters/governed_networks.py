@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
@@ -15,7 +16,13 @@ from p2pnet.community.charters.charter_actions import SHORT, Governed
 from p2pnet.community.charters.charters import find_charter, versions_of
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.log.frozen import is_community_release
-from p2pnet.log.governed import Delegation, forward_terms, governed, owner_signed_terms
+from p2pnet.log.governed import (
+    Delegation,
+    forward_terms,
+    governed,
+    owner_signed_terms,
+    why_not_closed,
+)
 from p2pnet.log.new_entries import new_access
 from p2pnet.log.stored_networks import STORED, has_adapters, is_superseded
 from p2pnet.records.access import OWNER, TRAIN, Access
@@ -70,6 +77,25 @@ async def apply(
         data = [*(each for each in earlier if open_service(parse_signed(each)).before_id), *data]
         await ownership.write_access(session, network, forward_terms(user, status.access, data))
     return state.access
+
+
+async def cancel(session: Session, owner: KeyPair, network: NetworkInfo, reason: str) -> None:
+    """Like `ownership.cancel`. A stored network may first have to learn that it was dropped."""
+    check_owner(network, owner, "cancel it")
+    access = (await session.status(network)).access
+    if (by := governed(access)) is not None and why_not_closed(access, *network.lineage):
+        await apply(session, owner, network, by.newest.service_id)
+    await ownership.cancel(session, network, owner, reason)
+
+
+async def dropped(session: Session, state: Governed) -> set[str]:
+    """The ids that governors have taken off the charter's list, other than by a new release."""
+    decisions, found = await _decisions(session, state), set[str]()
+    for after, before in reversed([*pairwise(decisions)]):
+        if after.release == before.release:
+            found.update(before.networks)
+        found.difference_update(after.networks)
+    return found
 
 
 async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None:

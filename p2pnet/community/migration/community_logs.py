@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 
+from p2pnet.base.keys import peer_id_of
 from p2pnet.base.tasks import call_each
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find, find_all
@@ -72,12 +73,21 @@ async def read_logs(
         remaining = await longest(network_id, [p for p in peers if p in community.trusted])
         known = 0 if remaining is None else remaining.next_slot
         ahead = [p for p in peers if p not in community.trusted and claimed[p] > known]
-        best = newest_provable(remaining, await longest(network_id, ahead), community.trusted)
+        removed = await longest(network_id, ahead)
+        best = newest_provable(remaining, removed, community.trusted)
+        if removed is not None and _is_cancelled_by_governor(community, removed):
+            best = removed  # the remaining nodes were offline then
         if best is not None:
             found.append(best)
         elif any(claimed.values()):
             on_missing(f"the log of network {network_id}")
     return found
+
+
+def _is_cancelled_by_governor(community: Community, log: History) -> bool:
+    """Removed nodes cannot forge that, but a dismissed governor's key may be stolen."""
+    owners = (*community.governors, community.resigned)
+    return log.closing is not None and peer_id_of(manifest_of(log).owner) in owners
 
 
 async def networks_of(session: Session, community: Community) -> list[History]:

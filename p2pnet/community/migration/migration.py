@@ -25,10 +25,12 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import LazyState, held_state
 from p2pnet.community.membership import communities
 from p2pnet.community.migration import succession
+from p2pnet.community.migration.closed_logs import copy_closed_logs
 from p2pnet.community.migration.community_logs import ever_trusted, history_of, read_logs
 from p2pnet.community.migration.dataset_copies import copy_datasets
 from p2pnet.community.migration.handover import Handover
 from p2pnet.community.migration.succession import Succession, latest_networks, manifest_of
+from p2pnet.community.releases.release_datasets import delete_leftovers
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -91,6 +93,7 @@ async def migrate(
     handover = Handover(session, community, history, sources)
     missing += await move.datasets()
     missing += await handover.copy(succession.last_reached(community, logs))
+    missing += await copy_closed_logs(session, community, logs, sources)
     rows = []
     for each in move.plan:
         name = manifest_of(each.ended).name
@@ -114,6 +117,7 @@ async def migrate(
     if missing:
         logger.warning("%s goes on without %s", community.name, "; ".join(missing))
     await handover.finish()
+    await delete_leftovers(session, governor)  # a node that has missed a pruning offers them
     return rows
 
 

@@ -7,24 +7,29 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.client import ownership
 from p2pnet.client.connection import with_timeout
+from p2pnet.client.networks import is_pinned
 from p2pnet.client.releases import find_release
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.community.charters import governed_networks
 from p2pnet.community.charters.charter_actions import Governed, Stage
 from p2pnet.community.charters.charters import find_charter, find_releases
+from p2pnet.community.migration.community_logs import look_up_latest
 from p2pnet.community.migration.succession import manifest_of
+from p2pnet.community.releases.release_datasets import delete_leftovers
 from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.log.frozen import is_community_release
-from p2pnet.log.governed import governed, why_not_closed
+from p2pnet.log.governed import governed
 from p2pnet.log.stored_networks import is_storable
 from p2pnet.records.charter import LAPSE_MS
+from p2pnet.records.manifest import community_of
 from p2pnet.records.policy import SWARM_POLICY
 from p2pnet.records.release_numbers import NumberedRelease, identity_of, number_in, select
 from p2pnet.v1.records_pb2 import Manifest, Release
@@ -51,12 +56,55 @@ async def prune(
         found = select(releases, name, suffix)
         chosen[found.number] = await _prunable(session, owner, state, found)
     for number, network in chosen.items():
-        if why_not_closed((await session.status(network)).access, *network.lineage):
-            await governed_networks.apply(session, owner, network, charter_id)  # its copy is old
-        await ownership.cancel(session, network, owner, f"{name}@v{number} was pruned")
+        await governed_networks.cancel(session, owner, network, f"{name}@v{number} was pruned")
+        await _warn_of_origin(session, releases, number)
     rows = [{"number": number, "name": network.name} for number, network in chosen.items()]
     undecided = [] if wanted else await _prune_undecided(session, owner, charter_id)
+    await delete_leftovers(session, owner, [each.network_id for each in chosen.values()])
     return [*rows, *({"number": None, "name": each} for each in undecided)]
+
+
+async def cancel(session: Session, owner: KeyPair, network: NetworkInfo, reason: str) -> None:
+    """Cancels any network, as `p2pnet cancel`. A community's release takes its datasets along."""
+    await governed_networks.cancel(session, owner, network, reason)
+    if community_of(network.manifest) and is_pinned(network):
+        await delete_leftovers(session, owner, [network.network_id])
+
+
+async def check_not_pruned(
+    session: Session, charter_id: str, trained: NetworkInfo, step: int
+) -> None:
+    """Raises UsageError if a commit was released before, and that release is gone."""
+    earlier: list[NumberedRelease] = []
+    with suppress(NotFoundError):
+        earlier = await find_releases(session, charter_id)
+    same = [
+        each for each in earlier if each.release.of in trained.lineage and each.release.step == step
+    ]
+    if not same or same[-1].is_current:
+        return
+    try:
+        await session.find(f"{charter_id}@v{same[-1].number}")
+    except NotFoundError:
+        raise UsageError(
+            f"{trained.name} after step {step} was released as v{same[-1].number}, which is "
+            "pruned: to release those weights again, give them a new name with --as NAME"
+        ) from None
+
+
+async def _warn_of_origin(
+    session: Session, releases: Sequence[NumberedRelease], number: int
+) -> None:
+    """Says that a pruned release's weights still exist in the network that was trained."""
+    origin = releases[number - 1].release.of
+    if any(each.is_current and each.release.of == origin for each in releases):
+        return
+    with suppress(RemoteError):
+        if (trained := await look_up_latest(session, origin)) is not None:
+            logger.warning(
+                "v%d was made from %s, whose weights stay until `p2pnet propose --drop %s` and "
+                "`p2pnet cancel %s`", number, *[trained.name] * 3,
+            )  # fmt: skip
 
 
 async def prune_abandoned(session: Session, owner: KeyPair, state: Governed, new: Release) -> None:
@@ -72,6 +120,8 @@ async def prune_abandoned(session: Session, owner: KeyPair, state: Governed, new
         return
     try:
         names = await with_timeout(_prune_undecided(session, owner, state.charter_id, is_abandoned))
+        if names:
+            await with_timeout(delete_leftovers(session, owner))
     except (RemoteError, UsageError) as error:
         logger.warning("cannot look for abandoned releases (%s): run `p2pnet prune` later", error)
         return

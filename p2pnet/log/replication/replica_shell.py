@@ -68,13 +68,13 @@ class LogReplicaService:
         self, request: log_pb2.PrepareRequest, caller: Caller
     ) -> log_pb2.PrepareReply:
         self._check_may_vote(request.network_id, lambda: request.manifest)
-        return await self._answer(request, caller, log_pb2.PrepareReply)
+        return await self._answer(request, caller.peer_id, log_pb2.PrepareReply)
 
     async def _accept(self, request: log_pb2.AcceptRequest, caller: Caller) -> log_pb2.AcceptReply:
         self._check_may_vote(
             request.network_id, lambda: first_claim(parse_entry(request.entry)).manifest
         )
-        return await self._answer(request, caller, log_pb2.AcceptReply)
+        return await self._answer(request, caller.peer_id, log_pb2.AcceptReply)
 
     def _check_may_vote(self, network_id: str, given: Callable[[], common_pb2.Signed]) -> None:
         """A replica votes only on the networks that the policy admits, and only until they end.
@@ -90,19 +90,32 @@ class LogReplicaService:
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
     async def _learn(self, request: log_pb2.LearnRequest, caller: Caller) -> log_pb2.LearnReply:
-        return await self._answer(request, caller, log_pb2.LearnReply)
+        writer = self._former_writer(request, caller) or caller.peer_id
+        return await self._answer(request, writer, log_pb2.LearnReply)
+
+    def _former_writer(self, request: log_pb2.LearnRequest, caller: Caller) -> str:
+        """For whom a governor passes on the log of a network on former trusted nodes; or ""."""
+        policy, history = self.policy(), self._core.history(request.network_id)
+        if not (request.entries and any(peer in policy.governors for peer in caller.peer_ids)):
+            return ""
+        signed = history and history.manifest
+        signed = signed or first_claim(parse_entry(request.entries[0])).manifest
+        manifest = open_manifest_of(request.network_id, signed)
+        is_ours = manifest.community == policy.community_id
+        is_former = is_ours and manifest.generation < policy.generation
+        return manifest.orchestrators[0] if is_former else ""
 
     async def _read_log(
         self, request: log_pb2.ReadLogRequest, caller: Caller
     ) -> log_pb2.ReadLogReply:
         if not self._may_read(request.network_id, caller):
             raise RefusedError(who_reads_network(self.policy()), code=NO_ACCESS)
-        return await self._answer(request, caller, log_pb2.ReadLogReply)
+        return await self._answer(request, caller.peer_id, log_pb2.ReadLogReply)
 
     async def _list_logs(
         self, request: log_pb2.ListLogsRequest, caller: Caller
     ) -> log_pb2.ListLogsReply:
-        reply = await self._answer(request, caller, log_pb2.ListLogsReply)
+        reply = await self._answer(request, caller.peer_id, log_pb2.ListLogsReply)
         readable = (log for log in reply.logs if self._may_read(log.network_id, caller))
         return log_pb2.ListLogsReply(logs=readable)
 
@@ -112,8 +125,8 @@ class LogReplicaService:
             return True
         return may_read_network(self.policy(), history.parsed_manifest, caller.peer_ids)
 
-    async def _answer(self, request: Message, caller: Caller, kind: type[ReplyT]) -> ReplyT:
-        event = Requested(caller.peer_id, request, clock.wall_ms())
+    async def _answer(self, request: Message, caller: str, kind: type[ReplyT]) -> ReplyT:
+        event = Requested(caller, request, clock.wall_ms())
         # A cancelled caller must not release the lock while a thread is still writing.
         reply = await asyncio.shield(asyncio.ensure_future(self._one_answer(event)))
         assert isinstance(reply, kind)

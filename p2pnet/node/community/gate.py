@@ -85,7 +85,7 @@ CALLS: Mapping[str, Rule] = {
     "Data/List": Rule(READS, Who.ANYONE),
     "Data/PutShard": Rule(STORES, Who.PERMITTED),
     "LogReplica/Accept": Rule(STORES, Who.TRUSTED),
-    "LogReplica/Learn": Rule(STORES, Who.TRUSTED),
+    "LogReplica/Learn": Rule(STORES, Who.GOVERNORS),
     "LogReplica/ListLogs": Rule(READS, Who.ANYONE),
     "LogReplica/Prepare": Rule(STORES, Who.TRUSTED),
     "LogReplica/ReadLog": Rule(READS, Who.ANYONE),
