@@ -81,13 +81,22 @@ def ranks_by_key(service: Service) -> Mapping[bytes, int]:
 def merge_signatures(
     one: records_pb2.SignedService, other: records_pb2.SignedService
 ) -> records_pb2.SignedService:
-    """Merges the signatures and objections of two copies of a proposal. Commutative."""
+    """Merges the signatures and objections of two copies of a proposal. Commutative.
+
+    A signature overrides its signer's objection, and a withdrawal overrides the signature. Only the
+    proposer's signature stays, since peers store no proposal without it.
+    """
+    proposer = records_pb2.ServiceManifest.FromString(one.payload).charter.proposer
     signatures = {entry.public_key: entry for entry in (*one.signatures, *other.signatures)}
+    said = sorted((*one.objections, *other.objections), key=lambda it: (it.withdraws, it.signature))
     objections = {
         entry.public_key: entry
-        for entry in sorted((*one.objections, *other.objections), key=lambda entry: entry.signature)
-        if entry.public_key not in signatures  # a signature overrides its signer's objection
+        for entry in said
+        if entry.withdraws or entry.public_key not in signatures
     }
+    for key in objections:
+        if key != proposer:
+            signatures.pop(key, None)
     merged = records_pb2.SignedService(
         payload=one.payload, signatures=[signatures[key] for key in sorted(signatures)]
     )

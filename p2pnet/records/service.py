@@ -88,6 +88,11 @@ class Service:
             yield "governors", self.threshold, self.governors
 
     @property
+    def withdrawn_by(self) -> list[bytes]:
+        """The governors who have taken back their signatures of a proposal."""
+        return [each.public_key for each in self.signed.objections if each.withdraws]
+
+    @property
     def release(self) -> records_pb2.Release | None:
         """The release that a charter names, if any."""
         return self.charter.release if self.charter and self.charter.HasField("release") else None
@@ -231,20 +236,21 @@ def _objections(
     for objection in signed.objections:
         if objection.public_key not in governors or objection.public_key in found:
             raise ForgedError("an objection is not by a governor, or one has two")
-        _verify(OBJECTION, objection_terms(signed.payload, objection.why), objection)
+        terms = objection_terms(signed.payload, objection.why, withdraws=objection.withdraws)
+        _verify(OBJECTION, terms, objection)
         found[objection.public_key] = objection.why
     if list(found) != sorted(found):
         raise MalformedError("a proposal's objections must be sorted")
     return found
 
 
-def objection_terms(payload: bytes, why: str) -> bytes:
+def objection_terms(payload: bytes, why: str, *, withdraws: bool = False) -> bytes:
     """The bytes that a governor signs to object to a proposal; raises MalformedError."""
     if not 0 < len(why) <= WHY_CHARS_MAX or not why.isprintable():
         raise MalformedError(
             f"an objection has a reason of up to {WHY_CHARS_MAX} printable characters"
         )
-    terms = records_pb2.ObjectionTerms(proposal=keys.sha256(payload), why=why)
+    terms = records_pb2.ObjectionTerms(proposal=keys.sha256(payload), why=why, withdraws=withdraws)
     return terms.SerializeToString(deterministic=True)
 
 

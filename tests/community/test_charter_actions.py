@@ -173,8 +173,47 @@ def test_an_objection_is_seen_and_enough_of_them_reject(people: list[Person]) ->
     assert cleo.stage(found, LATER_MS) is Stage.REJECTED
     with pytest.raises(UsageError, match="too many governors are against it"):
         cleo.signs(found, LATER_MS)
-    with pytest.raises(UsageError, match="cannot be taken back"):
-        ann.objects(found, "I was wrong")
+
+
+def test_a_proposer_withdraws_a_proposal_for_all(people: list[Person]) -> None:
+    ann, bob, _ = people
+    found = ann.proposes(LATER_MS, datasets=(DATA,))
+    old = ann.sees.find(found).signed
+    ann.objects(found, "I was wrong")
+    sync_all(*people)
+    bob.lists.add(old)
+    assert bob.stage(found, LATER_MS) is Stage.WITHDRAWN
+    for person in (ann, bob):
+        with pytest.raises(UsageError, match="withdrawn"):
+            person.signs(found, LATER_MS)
+
+
+def test_another_signer_withdraws_one_signature_and_has_no_veto() -> None:
+    names = ("ann", "bob", "cleo", "dora")
+    ann, bob, cleo, dora = people = [Person(name, initial_charter(names, 3)) for name in names]
+    found = ann.proposes(LATER_MS, datasets=(DATA,))
+    sync_all(*people)
+    bob.signs(found, LATER_MS)
+    sync_all(*people)
+    bob.objects(found, "I was wrong")
+    sync_all(*people)
+    for person in (cleo, dora):
+        assert ann.stage(found, LATER_MS) is Stage.OPEN
+        person.signs(found, LATER_MS)
+        sync_all(*people)
+    assert list(ann.holds.charter.datasets) == [DATA]
+    assert bob.key.public_key not in ann.holds.signers
+
+
+def test_an_objection_cannot_be_made_into_a_withdrawal(people: list[Person]) -> None:
+    ann, bob, _ = people
+    found = ann.proposes(LATER_MS, datasets=(DATA,))
+    sync_all(*people)
+    bob.objects(found, "no")
+    forged = bob.sees.find(found).signed
+    forged.objections[0].withdraws = True
+    with pytest.raises(ForgedError):
+        open_list_or_proposal(forged)
 
 
 def test_signature_overrides_the_signers_objection(people: list[Person]) -> None:

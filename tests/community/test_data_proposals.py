@@ -28,7 +28,7 @@ async def test_proposals_change_the_mix_and_reach_the_networks(tmp_path: Path) -
         facts = (await club.eve.register_data("facts", data()))["dataset_id"]
         text = "\n".join(proposal_text(await club.propose(add_data="facts")))
         assert "facts: 50 samples, " in text
-        assert f"contributed by {club.eve.owner().peer_id}" in text
+        assert f"contributed by …{club.eve.owner().peer_id[-8:]}" in text
         assert f"p2pnet data read {facts}" in text
         await network.train(batch_size=8)
         assert (await network.job())["dataset"] == facts
@@ -109,3 +109,18 @@ async def test_a_full_mix_fits_in_a_charter(tmp_path: Path) -> None:
         amended(empty, datasets=(*weights, "f" * 32))
     with pytest.raises(MalformedError, match="weight"):
         amended(empty, datasets=("f" * 32,), weights={"f" * 32: float("nan")})
+
+
+async def test_a_removal_warns_only_of_a_job_that_runs(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with community(tmp_path) as club:
+        network = await club.ann.submit(SMALL)
+        await club.ann.register_data("facts", data())
+        for is_running in (False, True):
+            await club.propose(add_data="facts")
+            if is_running:
+                await network.begin_job(batch_size=5, epochs=10_000)
+            await club.propose(remove_data="facts")
+            assert ("`p2pnet stop small` ends it" in caplog.text) == is_running
+        await network.stop_job()

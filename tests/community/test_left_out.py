@@ -106,3 +106,13 @@ def test_only_the_corrected_reply_is_marked_as_trained() -> None:
     for replies, marked in ((["same"], [3]), (["better", "worse"], [])):
         fields = fields_json(json.dumps(new_example(before, *replies)))
         assert [at for at, field in enumerate(fields) if field["is_trained"]] == marked
+
+
+@in_virtual_time
+async def test_an_example_stays_out_however_it_is_sent_again(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        await club.propose(add_data=f"{await contribute(club.eve, A, B)}#without=1")
+        await club.eve.register_data("faq", [B, A, B, C, B, A, A])
+        for choice, left in (("", "acaa"), ("3,5", "aa"), ("only:0,2,4", "acaa")):
+            await club.propose(add_data="faq" + (choice and f"#without={choice}"))
+            assert await trained(club) == ["a", left]

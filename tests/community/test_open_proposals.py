@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 from charter_club import User
-from data_contributions import Members, community
+from data_contributions import Members, community, contribute, example
 from job_swarm import data
 
 from p2pnet.community.charters import data_proposals
 from p2pnet.community.charters.charter_text import proposal_text
 from p2pnet.errors import UsageError
 from p2pnet.records.community import Community
+from p2pnet.records.member_keys import fingerprint
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -107,3 +108,50 @@ async def test_a_slow_proposal_keeps_data_that_was_accepted_meanwhile(
         monkeypatch.setattr(data_proposals, "mix_changes", slowly)
         await proposes(club.ann, add_data="a")
         assert len((await club.ann.charter())["datasets"]) == 2
+
+
+@pytest.mark.parametrize("is_objected", [False, True])
+async def test_a_corrected_accept_cannot_be_signed(tmp_path: Path, is_objected: bool) -> None:
+    async with governed_by_two(tmp_path) as club:
+        eve = club.eve.owner().peer_id  # so two of three must sign
+        row = await proposes(club.ann, add_governors=eve)
+        await club.bob.sign(row["id"], fingerprints=fingerprint(eve))
+        club.swarm.adopt(Community.of(club.ann.session.lists.newest(club.charter).service))
+        facts = await contribute(club.bob, example("a", "yes"), example("b", "wrong"))
+        whole = await proposes(club.ann, add_data=facts)
+        if is_objected:  # it then no longer accumulates, but Bob could still decide it
+            await club.eve.object_to(whole["id"], "b is wrong")
+        part = await proposes(club.ann, add_data=f"{facts}#without=1")
+        assert [row["id"] for row in await club.bob.proposals()] == [part["id"]]
+        assert not part["displaces"]
+        with pytest.raises(UsageError, match="its proposer has withdrawn it"):
+            await club.bob.sign(whole["id"])
+        assert (await club.bob.sign())["stage"] == "decided"
+
+
+async def test_an_open_accept_is_taken_back(tmp_path: Path) -> None:
+    async with governed_by_two(tmp_path) as club:
+        both = await proposes(club.ann, add_data=["a", "b"])
+        await proposes(club.ann, remove_data="b")
+        assert list(map(added, await club.bob.proposals())) == ["a"]
+        with pytest.raises(UsageError, match="withdrawn"):
+            await club.bob.sign(both["id"])
+        row = await proposes(club.ann, remove_data="a")
+        assert row["stage"] == "withdrawn"
+        assert "has withdrawn it" in list(proposal_text(row))[-1]
+        assert await club.bob.proposals() == []
+        assert [row["state"] for row in await club.ann.datasets()] == [
+            "proposed",
+            "proposed",
+            "new",
+        ]
+
+
+async def test_a_withdrawn_proposal_leaves_no_earlier_version_open(tmp_path: Path) -> None:
+    async with governed_by_two(tmp_path) as club:
+        other = await proposes(club.ann, verifiers=2)
+        await proposes(club.ann, add_data="a")
+        grown = await proposes(club.ann, add_data="b")
+        assert (await club.ann.object_to(grown["id"], "not yet"))["stage"] == "withdrawn"
+        assert [row["id"] for row in await club.bob.proposals()] == [other["id"]]
+        assert added(await proposes(club.ann, add_data="c")) == "c"

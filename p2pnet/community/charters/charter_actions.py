@@ -1,7 +1,8 @@
 """Governors' actions on a charter: proposing, signing and objecting. Sans-I/O.
 
-A signature cannot be withdrawn. Governors therefore only sign proposals that succeed the current
-list, and of two concurrent decisions the later one wins (`p2pnet.records.charter`).
+A signature stays valid for ever: its withdrawal binds only the governors who have seen that, and
+undoes no decision. Governors therefore only sign proposals that succeed the current list, and of
+two concurrent decisions the later one wins (`p2pnet.records.charter`).
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ class Stage(StrEnum):
     OPEN = "open"
     DECIDED = "decided"
     REJECTED = "rejected"  # too many governors object
+    WITHDRAWN = "withdrawn"  # by its proposer
     OVERTAKEN = "overtaken"  # another proposal was accepted first
     LAPSED = "lapsed"
 
@@ -51,6 +53,7 @@ class Stage(StrEnum):
 _WHY_NOT = {
     Stage.DECIDED: "it is decided already",
     Stage.REJECTED: "too many governors are against it: propose something else",
+    Stage.WITHDRAWN: "its proposer has withdrawn it: `p2pnet proposals` shows what is open",
     Stage.OVERTAKEN: "something else was decided since it was proposed: propose it again",
     Stage.LAPSED: "it was not decided in time: propose it again",
 }
@@ -111,6 +114,9 @@ class Governed:
         assert proposal.charter is not None
         if not missing_signatures(proposal):
             return Stage.DECIDED
+        # Any other signer takes back only one signature, or each governor would have a veto.
+        if proposal.charter.proposer in proposal.withdrawn_by:
+            return Stage.WITHDRAWN
         digests = [keys.sha256(current.payload) for current in self.in_force]
         if digests and proposal.charter.previous not in digests:
             return Stage.OVERTAKEN
@@ -154,6 +160,12 @@ class Governed:
             )
         _check_governor(self.current.name, [self.current.governors], governor)
 
+    def is_changed_by(self, changes: Changes) -> bool:
+        """Whether a proposal of these changes would differ from the version in force."""
+        last = self.current
+        after = charters.next_manifest(last.payload, changes, proposer=last.governors[0], now_ms=0)
+        return bool(charters.differences(last.payload, _checked(after)))
+
     def propose(
         self,
         governor: KeyPair,
@@ -186,9 +198,11 @@ class Governed:
             UsageError: this governor may not sign the proposal, or it is not open.
         """
         proposal, me = services.open_draft(signed), governor.public_key
+        name = version_id(proposal.payload)[:SHORT]
+        if me in proposal.withdrawn_by:
+            raise UsageError(f"you have withdrawn your signature of {name}: propose it again")
         if me in proposal.signers:
             return signed
-        name = version_id(proposal.payload)[:SHORT]
         _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
         if (stage := self.stage_of(proposal, now_ms)) is not Stage.OPEN:
             raise UsageError(f"{name} cannot be signed: {_WHY_NOT[stage]}")
@@ -255,28 +269,24 @@ def begin(
 
 
 def oppose(signed: SignedService, governor: KeyPair, why: str) -> SignedService:
-    """Adds a governor's signed objection to a proposal.
+    """Adds a governor's signed objection to a proposal. It withdraws that governor's signature.
 
     Raises:
-        UsageError: the key is not a governor's or has signed the proposal, or it is decided.
+        UsageError: the key is not a governor's, or the proposal is decided.
         MalformedError: the reason is empty or too long.
     """
     proposal = open_list_or_proposal(signed)
     _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
-    if governor.public_key in proposal.signers or not missing_signatures(proposal):
-        raise UsageError(
-            "you have signed it, or enough others have, and signatures cannot be taken back: "
-            "propose something else instead"
-        )
-    by = governor.sign(services.OBJECTION, objection_terms(proposal.payload, why))
-    mine = Objection(public_key=by.public_key, why=why, signature=by.signature)
-    said = {objection.public_key: objection for objection in signed.objections} | {
-        by.public_key: mine
-    }
-    return SignedService(
-        payload=signed.payload,
-        signatures=signed.signatures,
-        objections=[said[key] for key in sorted(said)],
+    if not missing_signatures(proposal):
+        raise UsageError("it is decided already: propose something else instead")
+    withdraws = governor.public_key in (*proposal.signers, *proposal.withdrawn_by)
+    terms = objection_terms(proposal.payload, why, withdraws=withdraws)
+    by = governor.sign(services.OBJECTION, terms)
+    mine = Objection(public_key=by.public_key, why=why, signature=by.signature, withdraws=withdraws)
+    others = [each for each in signed.objections if each.public_key != by.public_key]
+    return merge_signatures(
+        SignedService(payload=signed.payload, signatures=signed.signatures, objections=others),
+        SignedService(payload=signed.payload, objections=[mine]),
     )
 
 

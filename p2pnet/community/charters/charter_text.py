@@ -24,11 +24,13 @@ def proposal_text(row: dict[str, Any]) -> Iterator[str]:
     for dataset_id, dataset in row.get("data", {}).items():
         yield from _dataset_text(dataset_id, dataset)
     yield from (f"    {warning}" for warning in row.get("warnings", ()))
-    if row["missing"]:
+    if row["missing"] and row["stage"] != "withdrawn":
         yield from (f"    deciding it displaces {title}" for title in row.get("displaces", ()))
         yield f"    {row['missing']}"
     for governor, why in row["objections"].items():
-        yield f"    {governor} objects: {why}"
+        has_withdrawn = row["stage"] == "withdrawn" and governor == row["proposer"]
+        verb = "has withdrawn it" if has_withdrawn else "objects"
+        yield f"    {key_text(governor, row.get('names', {}))} {verb}: {why}"
     yield from (f"    {line}" for line in migrated_text(row.get("migrated") or ()))
 
 
@@ -47,14 +49,14 @@ def key_text(peer_id: str, names: Mapping[str, str]) -> str:
 
 
 def _dataset_text(dataset_id: str, row: dict[str, Any] | None) -> Iterator[str]:
-    from p2pnet.data.dataset_json import count_of
+    from p2pnet.data.dataset_json import author_text, count_of
 
     if row is None:
         yield f"    no online trusted node has {dataset_id}, so it cannot be read now"
         return
     count = counted(*count_of(row))
     size = format_size(row["size_bytes"])
-    yield f"    {row['name'] or dataset_id}: {count}, {size}, contributed by {row['owner']}"
+    yield f"    {row['name'] or dataset_id}: {count}, {size}, contributed by {author_text(row)}"
     command = "preview MODEL" if "tokens" in row else "read"
     yield f"      read it: p2pnet data {command} {dataset_id}"
 

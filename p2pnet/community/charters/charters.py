@@ -50,6 +50,7 @@ WORDS = {  # labels for JSON keys, in text output
     "sample_registered": "registered machines are only sampled",
     "member_data_bytes": "data per member, outside the mix",
 }
+CORRECTED = "I have corrected this change of the mix"
 CHARTER_FILE = "charter"  # in the data directory: the id of the user's default charter
 
 
@@ -305,18 +306,28 @@ async def propose(
     *,
     why: str = "",
     lapse_ms: int = charters.LAPSE_MS,
-    mix_changes: open_proposals.Mix | None = None,
+    mix_changes: open_proposals.MixRequest | None = None,
 ) -> dict[str, Any]:
     """Proposes a change and signs it. Returns the proposal.
+
+    The governor withdraws from the open proposals that `mix_changes` corrects. If nothing is left
+    to propose, the newest of those is returned.
 
     Args:
         mix_changes: applied to the newest mix, which may have changed since the caller read it.
     """
     state = await find_charter(session, charter_id)
-    if mix_changes:
-        mix = open_proposals.changed_mix(charters.mix_of(state.terms), mix_changes)
-        changes = replace(changes, datasets=tuple(mix), weights=mix)
+    of_mix, named = mix_changes or ({}, {})
+    corrected = open_proposals.corrected(state, governor.public_key, named, wall_ms())
+    if of_mix:
+        weights = open_proposals.changed_mix(charters.mix_of(state.terms), of_mix)
+        changes = replace(changes, datasets=tuple(weights), weights=weights)
+    if corrected and not state.is_changed_by(changes):
+        return await _object(session, governor, state, corrected, why or CORRECTED)
     signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
+    if corrected:  # first, so that no failure leaves both open
+        await _object(session, governor, state, corrected, CORRECTED)
+        state = Governed(state.lists, charter_id)
     return await _publish_signature(session, governor, state, signed)
 
 
@@ -390,11 +401,28 @@ async def _check_release(session: Session, state: Governed, release: records_pb2
 async def oppose(
     session: Session, governor: KeyPair, charter_id: str, proposal: str, why: str
 ) -> dict[str, Any]:
-    """Publishes an objection to a proposal. Returns the updated proposal."""
-    state = await find_charter(session, charter_id)
-    signed = charter_actions.oppose(state.find(proposal).signed, governor, why)
-    await publish(session, signed)
-    return proposal_json(state, open_list_or_proposal(signed))
+    """Publishes an objection to a proposal. Returns the updated proposal.
+
+    A signer withdraws from it, and from its other versions, which would otherwise take its place.
+    """
+    state, me = await find_charter(session, charter_id), governor.public_key
+    found = state.find(proposal)
+    is_signed = found in open_proposals.signed_by(state, me, wall_ms())
+    others = open_proposals.versions_of(state, me, found, wall_ms()) if is_signed else []
+    return await _object(session, governor, state, [found, *others], why)
+
+
+async def _object(
+    session: Session, governor: KeyPair, state: Governed, proposals: Sequence[Service], why: str
+) -> dict[str, Any]:
+    """Objects to proposals, also in `state.lists`. Returns the first one, updated."""
+    updated = [charter_actions.oppose(each.signed, governor, why) for each in proposals]
+    for each, signed in reversed(list(zip(proposals, updated, strict=True))):
+        await publish(session, signed)
+        state.lists.add(signed)
+        if governor.public_key in each.signers:
+            logger.warning("you have withdrawn your signature of %s", _title(state, each))
+    return proposal_json(Governed(state.lists, state.charter_id), open_list_or_proposal(updated[0]))
 
 
 async def begin_fork(

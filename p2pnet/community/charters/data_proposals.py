@@ -14,21 +14,25 @@ from p2pnet.base.redaction import public_name
 from p2pnet.base.text import counted
 from p2pnet.base.units import format_size
 from p2pnet.client import datasets
+from p2pnet.client.connection import online_trusted
 from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.session import Session
 from p2pnet.community.charters import open_proposals
 from p2pnet.community.charters.charter_actions import Governed
-from p2pnet.community.charters.left_out import are_versions, leave_out, split_without
+from p2pnet.community.charters.left_out import Without, are_versions, leave_out, split_without
+from p2pnet.community.charters.open_proposals import MixRequest
+from p2pnet.community.membership.trusted_overview import UNDER_WAY, ask_overview
 from p2pnet.data.corpora import TEXT_PREFIX
-from p2pnet.data.dataset_json import dataset_json
 from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import parse_reference
 from p2pnet.data.stored_records import holds_records
-from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.errors import NotFoundError, UnreachableError, UsageError
+from p2pnet.inspection.dataset_listing import rows_by_id
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, OpenDataset
 from p2pnet.records.excerpts import original_of
 from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
+from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +58,7 @@ async def mix_changes(
     add: Sequence[str],
     remove: Sequence[str],
     lapse_ms: int,
-) -> dict[str, float]:
+) -> MixRequest | None:
     """A new proposal's changes of the mix, with those that its governor has already proposed.
 
     Trusted nodes keep its datasets until it lapses.
@@ -64,7 +68,7 @@ async def mix_changes(
         NotFoundError: no trusted node has a dataset.
     """
     if not (add or remove):
-        return {}
+        return None
 
     if (community := state.community) is None:
         raise UsageError("only a community has a training mix: use --train-on for this charter")
@@ -72,13 +76,15 @@ async def mix_changes(
     if joined is None or joined.community_id != community.community_id:
         raise UsageError(f"the datasets of {community.name} are found on its members: join it")
     mix = await _accumulated_mix(session, governor, state, community, lapse_ms)
-    for name in remove:
-        listed = community.mix | mix
-        mix.pop(await _listed_id(session, community, listed, name.removeprefix(MEM_SCHEME)), None)
-    if remove:
-        logger.warning(
-            "a running job may go on with its own copy of the mix: `p2pnet stop` ends it"
-        )
+    proposed: dict[str, float] = {}  # also in proposals that do not accumulate
+    for each in open_proposals.signed_by(state, governor.public_key, wall_ms()):
+        proposed |= open_proposals.proposed_mix_changes(state, each)
+    listed = community.mix | proposed
+    named = [await _listed_id(session, community, listed, name) for name in remove]
+    for name in named:
+        mix.pop(name, None)
+    if any(name in community.mix for name in named):
+        await _warn_of_running_jobs(session, community)
     for chosen, weight in [split_weight(ref) for ref in add]:
         ref, without = split_without(chosen)
         dataset = await _stored(session, governor, ref)
@@ -87,18 +93,40 @@ async def mix_changes(
                 "%s means the dataset %s: check that you have read this one, since a member can "
                 "give its name to other data", dataset.about.name, dataset.dataset_id,
             )  # fmt: skip
-        if without is not None or dataset.dataset_id not in mix:
+        if without != Without() or dataset.dataset_id not in mix:
             dataset = await leave_out(session, governor, dataset, without)
         await datasets.keep_for_proposal(session, community, dataset, wall_ms() + lapse_ms)
         inherited = 1.0
-        for other in await _other_versions(session, mix, dataset):
-            inherited = mix.pop(other.dataset_id)
-            logger.warning(
-                "%s replaces %s, another version of the same member's examples",
-                dataset.about.name, other.about.name,
-            )  # fmt: skip
+        for other in await _other_versions(session, proposed | mix, dataset):
+            named.append(other.dataset_id)
+            if other.dataset_id in mix:
+                inherited = mix.pop(other.dataset_id)
+                logger.warning(
+                    "%s replaces %s, another version of the same member's examples",
+                    dataset.about.name, other.about.name,
+                )  # fmt: skip
         mix[dataset.dataset_id] = weight or inherited
-    return open_proposals.mix_changes(community.mix, mix)
+        named.append(dataset.dataset_id)
+    changes = open_proposals.mix_changes(community.mix, mix)
+    if earlier := changes.keys() - named:
+        logger.warning(
+            "this proposal includes %s of the mix that you have already signed",
+            counted(len(earlier), "change"),
+        )
+    return MixRequest(changes, {name: mix.get(name, 0.0) for name in named})
+
+
+async def _warn_of_running_jobs(session: Session, community: Community) -> None:
+    try:
+        online = await online_trusted(session, community)
+        jobs = (await ask_overview(session, online, OverviewRequest())).jobs
+    except UnreachableError:  # without trusted nodes, no job runs
+        return
+    for name in (job.name for job in jobs if job.state in UNDER_WAY):
+        logger.warning(
+            "the job of %s goes on with the data that it began with: `p2pnet stop %s` ends it",
+            name, name,
+        )  # fmt: skip
 
 
 async def _accumulated_mix(
@@ -120,11 +148,6 @@ async def _accumulated_mix(
         else:
             logger.warning("no online trusted node has %s, so this proposal leaves it out", name)
             del changes[name]
-    if changes:
-        logger.warning(
-            "this proposal includes %s of the mix that you have already signed",
-            counted(len(changes), "change"),
-        )
     return open_proposals.changed_mix(community.mix, changes)
 
 
@@ -144,7 +167,7 @@ async def _listed_id(
     session: Session, community: Community, mix: dict[str, float], name: str
 ) -> str:
     """Resolves a name among the listed datasets. An id also works for one that is lost."""
-    if name in mix:
+    if (name := name.removeprefix(MEM_SCHEME)) in mix:
         return name
     held, _ = await datasets.held_by_trusted(session, community, name)
     listed = [dataset_id for dataset_id in mix if dataset_id in held]
@@ -186,9 +209,8 @@ async def describe(session: Session, proposals: Sequence[dict[str, Any]]) -> Non
     community = await session.community() if any(map(added_by, proposals)) else None
     if community is None:
         return
-    held, _ = await datasets.held_by_trusted(session, community)
+    held, statuses = await datasets.held_by_trusted(session, community)
+    rows = await rows_by_id(session, held, statuses or {})
     for proposal in proposals:
         if proposal["name"] == community.name and (added := added_by(proposal)):
-            proposal["data"] = {
-                name: dataset_json(*held[name]) if name in held else None for name in added
-            }
+            proposal["data"] = {name: rows.get(name) for name in added}

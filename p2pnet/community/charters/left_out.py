@@ -14,7 +14,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from copy import deepcopy
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -46,17 +46,24 @@ _NAME_CHARS_KEPT = 48
 _WITHOUT = re.compile(r"(.*)[#&]without=(.*)")
 
 
-def split_without(ref: str) -> tuple[str, set[int] | None]:
-    """Removes `#without=2,5` from a reference. Returns those examples, counted from 0."""
+class Without(NamedTuple):
+    """The examples to leave out, counted from 0. With `is_exact`, all others are put back."""
+
+    numbers: frozenset[int] = frozenset()
+    is_exact: bool = False
+
+
+def split_without(ref: str) -> tuple[str, Without]:
+    """Removes `#without=2,5`, `#without=only:2,5` or `#without=none` from a reference."""
     if (match := _WITHOUT.fullmatch(ref)) is None:
-        return ref, None
+        return ref, Without()
     if match[2] == "none":
-        return match[1], set()
-    if not re.fullmatch(r"[0-9]{1,15}(,[0-9]{1,15})*", match[2]):
+        return match[1], Without(is_exact=True)
+    if not (given := re.fullmatch(r"(only:)?([0-9]{1,15}(,[0-9]{1,15})*)", match[2])):
         raise UsageError(
             f"{ref}: give the numbers of `p2pnet data read`, as in #without=2,5, or #without=none"
         )
-    return match[1], set(map(int, match[2].split(",")))
+    return match[1], Without(frozenset(map(int, given[2].split(","))), is_exact=bool(given[1]))
 
 
 def are_versions(one: Original, other: Original) -> bool:
@@ -72,7 +79,8 @@ def _author_digest(author: str) -> bytes:
 class ExampleKeys:
     """Identifies an author's examples by their texts, wherever they are in a dataset.
 
-    Equal examples have different keys, so that leaving out a duplicate keeps the other one.
+    A key includes the example's rank among its copies. So leaving out a duplicate keeps the first
+    copy, and leaving out that one keeps none.
     """
 
     def __init__(self, author: str, source: RecordSource) -> None:
@@ -86,17 +94,23 @@ class ExampleKeys:
             self.count += 1
 
     def numbers_of(self, keys: Collection[bytes]) -> set[int]:
-        """The examples that have these keys."""
-        return {number for number, key in self._keys(()) if key in keys}
+        """The examples that have these keys, and all further copies of them."""
+        found: set[int] = set()
+        for digest, numbers in self._equal.items():
+            ranks = (rank for rank in range(len(numbers)) if self._key(digest, rank) in keys)
+            found.update(numbers[next(ranks, len(numbers)) :])
+        return found
 
     def keys_of(self, numbers: Collection[int]) -> set[bytes]:
-        """The keys of these examples."""
-        return {key for number, key in self._keys(numbers) if number in numbers}
+        """The keys of these examples. They count as the last of their copies."""
+        return {
+            self._key(digest, rank)
+            for digest, equal in self._equal.items()
+            for rank in range(sum(each not in numbers for each in equal), len(equal))
+        }
 
-    def _keys(self, last: Collection[int]) -> Iterator[tuple[int, bytes]]:
-        for digest, numbers in self._equal.items():
-            for rank, number in enumerate(sorted(numbers, key=lambda each: each in last)):
-                yield number, (self._author + sha256(digest + b"%d" % rank))[:_KEY_BYTES]
+    def _key(self, digest: bytes, rank: int) -> bytes:
+        return (self._author + sha256(digest + b"%d" % rank))[:_KEY_BYTES]
 
 
 async def read_left_out(session: Session, held: datasets.Held, statuses: Statuses) -> set[bytes]:
@@ -157,16 +171,16 @@ class _Excerpt(RecordSource):
 
 
 async def leave_out(
-    session: Session, governor: KeyPair, dataset: OpenDataset, numbers: set[int] | None
+    session: Session, governor: KeyPair, dataset: OpenDataset, without: Without
 ) -> OpenDataset:
-    """Returns the dataset, or a new excerpt of it that lacks exactly these examples.
+    """Returns the dataset, or a new excerpt of it that lacks these examples.
 
-    Without `numbers`, it lacks those of its author that were left out before.
+    Unless they are exact, it also lacks those of its author that were left out before.
 
     Raises:
         UsageError: it has no such examples, or no others.
     """
-    name = dataset.about.name or dataset.dataset_id
+    name, numbers = dataset.about.name or dataset.dataset_id, set(without.numbers)
     if not holds_records(dataset.about):
         if numbers:
             raise UsageError(f"{name} has no conversations: accept or reject all of it")
@@ -181,13 +195,12 @@ async def leave_out(
     source = await fetch_records(session, *held[dataset.dataset_id])
     keys = await cancellable(ExampleKeys, original.author, source)
     before = keys.numbers_of(listed)
-    if numbers is None:
-        numbers = before
-        if numbers:
-            logger.warning(
-                "leaving out %s of %s, as before: '%s#without=none' keeps all",
-                counted(len(numbers), "example"), name, name,
-            )  # fmt: skip
+    if not without.is_exact and (earlier := before - numbers):
+        numbers |= earlier
+        logger.warning(
+            "leaving out %s of %s, as before: '%s#without=none' keeps all",
+            counted(len(earlier), "example"), name, name,
+        )  # fmt: skip
     if max(numbers, default=0) >= keys.count:
         raise UsageError(f"{name} has only {counted(keys.count, 'example')}: count from 0")
     if len(numbers) == keys.count:

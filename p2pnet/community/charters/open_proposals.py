@@ -2,12 +2,14 @@
 
 Each one succeeds the list in force, so deciding it displaces all others. A governor's changes of a
 community's mix therefore accumulate in one proposal. It is signed anew each time, so that a
-signature never covers more than its governor has seen.
+signature never covers more than its governor has seen. A governor who corrects a change withdraws
+from every proposal that has it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from p2pnet.base.text import counted
 from p2pnet.community.charters.charter_actions import Governed
@@ -15,6 +17,18 @@ from p2pnet.records.charter import MIX_TERMS, differences, mix_of
 from p2pnet.records.service import Service
 
 Mix = Mapping[str, float]  # the weight of each dataset, by id
+
+
+class MixRequest(NamedTuple):
+    """What a governor wants of the mix. Both have weights, with 0 for a dataset outside it.
+
+    Attributes:
+        changes: the new proposal's `mix_changes`, with those that it accumulates.
+        named: every dataset that the governor has just added, removed or replaced.
+    """
+
+    changes: Mix
+    named: Mix
 
 
 def mix_changes(before: Mix, after: Mix) -> dict[str, float]:
@@ -40,10 +54,35 @@ def _changes_only_mix(state: Governed, proposal: Service) -> bool:
     return differences(state.current.payload, proposal.payload).keys() <= MIX_TERMS
 
 
+def signed_by(state: Governed, governor: bytes, now_ms: int) -> list[Service]:
+    """The open proposals that have a governor's signature, newest first."""
+    return [each for each in state.open_proposals(now_ms) if governor in each.signers]
+
+
+def corrected(state: Governed, governor: bytes, named: Mix, now_ms: int) -> list[Service]:
+    """The open proposals in which a governor has signed other changes of these datasets."""
+
+    def differs(proposal: Service) -> bool:
+        changes = proposed_mix_changes(state, proposal)
+        return any(changes.get(name, weight) != weight for name, weight in named.items())
+
+    return list(filter(differs, signed_by(state, governor, now_ms))) if named else []
+
+
+def versions_of(state: Governed, governor: bytes, proposal: Service, now_ms: int) -> list[Service]:
+    """A governor's other open proposals that one has grown from, or into."""
+    return [
+        each
+        for each in signed_by(state, governor, now_ms)
+        if each != proposal
+        if _includes(state, proposal, each) or _includes(state, each, proposal)
+    ]
+
+
 def accumulating(state: Governed, governor: bytes, now_ms: int) -> Service | None:
     """The open proposal that a governor's next change of the mix includes, if any."""
-    for each in state.open_proposals(now_ms):
-        if governor in each.signers and not each.objections and _changes_only_mix(state, each):
+    for each in signed_by(state, governor, now_ms):
+        if not each.objections and _changes_only_mix(state, each):
             return each
     return None
 
