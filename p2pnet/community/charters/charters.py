@@ -19,8 +19,8 @@ from p2pnet.base.keys import KeyPair, peer_id_of, sha256
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find, find_all, pinned, publish
 from p2pnet.community.charters import charter_actions, open_proposals
+from p2pnet.community.charters.added_keys import check_fingerprints
 from p2pnet.community.charters.charter_actions import SHORT, Governed, Stage
-from p2pnet.community.charters.community_proposals import check_fingerprints
 from p2pnet.community.membership.present_members import seat_present_members
 from p2pnet.community.migration.handover import warn_before_handover
 from p2pnet.errors import NotFoundError, UsageError

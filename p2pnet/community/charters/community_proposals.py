@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pnet.base.keys import KeyPair, peer_id_of
-from p2pnet.client.session import GONE, Session
+from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import revoked_by
 from p2pnet.community.charters import governed_networks
-from p2pnet.community.charters.appointments import Appointments, Directory, as_id
+from p2pnet.community.charters.added_keys import directory_of, own_ids
+from p2pnet.community.charters.appointments import Appointments, as_id
 from p2pnet.community.charters.charter_actions import Governed
 from p2pnet.community.migration.community_logs import networks_of
 from p2pnet.community.migration.succession import manifest_of
@@ -19,20 +20,9 @@ from p2pnet.log.frozen import is_community_release
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import check_confirmed
-from p2pnet.records.service import Service, parse_public_key
-from p2pnet.v1.gossip_pb2 import MemberRecord
+from p2pnet.records.service import parse_public_key
 
 logger = logging.getLogger(__name__)
-
-
-async def directory_of(session: Session, community: Community) -> Directory:
-    """Returns the community's keys and names, as the local node knows them."""
-    rows = [
-        (MemberRecord.FromString(row.member_record.payload), row.state)
-        for row in await session.members()
-    ]
-    alive = [member.peer_id for member, state in rows if state not in GONE]
-    return Directory(community, (member for member, _ in rows), alive)
 
 
 async def appoint(
@@ -63,7 +53,7 @@ async def appoint(
     changes = directory.changes(wanted)
     gaining = directory.gaining(changes.trust, map(peer_id_of, changes.add), changes.names or {})
     typed = map(as_id, (*wanted.add_trusted, *wanted.add_governors))
-    check_confirmed(gaining, fingerprints, (*await _own_ids(session, governor), *typed))
+    check_confirmed(gaining, fingerprints, (*await own_ids(session, governor), *typed))
     if changes.remove:
         await _warn_of_lapsing_revocations(
             session, community, list(map(peer_id_of, changes.remove))
@@ -108,22 +98,3 @@ async def _warn_of_lapsing_revocations(
             "have another governor's credential: %s. To prevent that, a remaining governor must "
             "run `p2pnet trust revoke PEER` for each", ", ".join(sorted(hosts)),
         )  # fmt: skip
-
-
-async def check_fingerprints(
-    session: Session,
-    governor: KeyPair,
-    community: Community | None,
-    proposal: Service,
-    fingerprints: Sequence[str],
-) -> None:
-    """Raises like `check_confirmed`, for the keys that a community's proposal adds."""
-    after, gaining = Community.of(proposal), []
-    if community is not None and after is not None:
-        directory = await directory_of(session, community)
-        gaining = directory.gaining(after.trusted, after.governors, after.terms.names)
-    check_confirmed(gaining, fingerprints, await _own_ids(session, governor) if gaining else ())
-
-
-async def _own_ids(session: Session, governor: KeyPair) -> tuple[str, str]:
-    return governor.peer_id, (await session.info()).peer_id
