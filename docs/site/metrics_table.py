@@ -13,7 +13,7 @@ from sphinx.util.docutils import SphinxDirective
 from p2pnet.dashboard.metrics import Sample, write
 from p2pnet.v1.control_pb2 import FiguresReply, Traffic
 
-CAPABILITIES = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")
+CAPABILITIES = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops", "disk_bytes")
 DHT = ("peers", "records", "record_bytes", "round_trip_s", "records_refused")
 REQUESTS = ("requests_sent", "requests_failed", "requests_answered")
 NETWORK = {"network": "n", "network_id": "i", "step": 1, "loss": 1.0, "accuracy": 1.0}
@@ -39,7 +39,8 @@ def sample_metrics() -> str:
         dht=dht, events={"decided": 1}, decided=[json.dumps(NETWORK)], traffic=traffic
     )
     figures.sent.add(network="n", network_id="i", size_bytes=1)
-    return write(Sample("me", 1, members, figures), "")[0].decode()
+    figures.today["kept_bytes"] = 1
+    return write(Sample("me", 1, members, figures, 1, 1, 1, 1.0), "")[0].decode()
 
 
 class Metrics(SphinxDirective):

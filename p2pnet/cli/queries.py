@@ -55,6 +55,7 @@ def members(common: CommonOptions) -> None:
     In capabilities:
     cpus, memory_bytes, memory_used_bytes, arch, devices, device, threads, hosting
     workers: micro-batches that it trains at a time
+    disk_bytes: its room for weights and data, used or not
     matmul_gflops: of one worker; 0 until measured
     neighbours: "hivemind" if it has a gateway
     serving: ids of the networks that it serves, see `p2pnet serve`

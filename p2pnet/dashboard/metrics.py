@@ -5,8 +5,11 @@ Names and units follow https://prometheus.io/docs/practices/naming/.
 
 from __future__ import annotations
 
+import asyncio
 import json
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any
@@ -18,23 +21,37 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from p2pnet import __version__
+from p2pnet.base.clock import wall_ms
 from p2pnet.client.session import Session
+from p2pnet.community.charters import charters, open_proposals
+from p2pnet.errors import P2PNetError
 from p2pnet.inspection.describe import member_json
+from p2pnet.records.release_numbers import numbered
 from p2pnet.v1 import control_pb2 as pb
 
 STATES = ("alive", "suspect", "failed", "left")
 _NETWORK = ("network", "network_id")
 _SHORT_ID_CHARS = 8
+CHARTER_S = 5.0  # half of Prometheus's default timeout
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One sample of a node's state. `members` has the rows of `p2pnet members --json`."""
+    """One sample of a node's state. What is None is unknown, or does not apply.
+
+    Attributes:
+        members: the rows of `p2pnet members --json`.
+        release_number, release_age_s: of its community's current release.
+    """
 
     peer_id: str
     bootstrap_peers: int
     members: Sequence[Mapping[str, Any]]
     figures: pb.FiguresReply
+    free_disk_bytes: int | None = None
+    open_proposals: int | None = None
+    release_number: int | None = None
+    release_age_s: float | None = None
 
     @property
     def others(self) -> list[Mapping[str, Any]]:
@@ -71,6 +88,25 @@ async def sample_node(session: Session) -> Sample:
     return Sample(info.peer_id, info.peers_wanted, list(map(member_json, members.members)), figures)
 
 
+async def sample_all(session: Session) -> Sample:
+    """Like `sample_node`, with the figures that need the disk or peers, as far as those answer."""
+    sample, info = await sample_node(session), await session.info()
+    with suppress(OSError):
+        usage = await asyncio.to_thread(shutil.disk_usage, info.data_dir)
+        sample = replace(sample, free_disk_bytes=usage.free)
+    if not info.community:
+        return sample
+    with suppress(P2PNetError, TimeoutError):
+        async with asyncio.timeout(CHARTER_S):
+            state = await charters.find_charter(session, info.community)
+            sample = replace(sample, open_proposals=len(open_proposals.undecided(state, wall_ms())))
+            releases = numbered(await charters.versions_of(session, state))
+        if current := next((each for each in releases if each.is_current), None):
+            age_s = max(0, wall_ms() - current.decision.version) / 1000
+            sample = replace(sample, release_number=current.number, release_age_s=age_s)
+    return sample
+
+
 def write(sample: Sample, accept: str, *, in_node: bool = True) -> tuple[bytes, str]:
     """Returns all metrics and their content type, in the newest format that the scraper accepts.
 
@@ -90,8 +126,14 @@ class _Families(Collector):
         self._sample = sample
 
     def collect(self) -> Iterator[Metric]:
-        parts = _swarm_metrics, _machine_metrics, _traffic_metrics, _network_metrics, _dht_metrics
-        for part in parts:
+        for part in (
+            _swarm_metrics,
+            _community_metrics,
+            _machine_metrics,
+            _traffic_metrics,
+            _network_metrics,
+            _dht_metrics,
+        ):
             yield from part(self._sample)
 
 
@@ -114,6 +156,16 @@ def _swarm_metrics(sample: Sample) -> Iterator[Metric]:
     yield events
 
 
+def _community_metrics(sample: Sample) -> Iterator[Metric]:
+    for name, what, value in (
+        ("open_proposals", "The community's proposals to decide.", sample.open_proposals),
+        ("release_number", "The number of its current release.", sample.release_number),
+        ("release_age_seconds", "Time since that was first proposed.", sample.release_age_s),
+    ):
+        if value is not None:
+            yield GaugeMetricFamily(f"p2pnet_{name}", what, value)
+
+
 def _machine_metrics(sample: Sample) -> Iterator[Metric]:
     me = next((member for member in sample.members if member["peer_id"] == sample.peer_id), None)
     if me is None:
@@ -123,11 +175,15 @@ def _machine_metrics(sample: Sample) -> Iterator[Metric]:
     yield InfoMetricFamily("p2pnet_node", "This node.", about)
     flops = capabilities["matmul_gflops"] * 1e9 or None
     is_direct = capabilities["reach"] == "direct" if capabilities["reach"] else None
+    stored_bytes = sample.figures.today.get("kept_bytes")
     for name, what, value in (
         ("vnodes", "VNodes that this node hosts.", me["vnodes"]),
         ("lent_cpus", "CPUs contributed.", capabilities["cpus"]),
         ("lent_memory_bytes", "Memory contributed.", capabilities["memory_bytes"]),
         ("used_memory_bytes", "Memory used by VNodes.", capabilities["memory_used_bytes"]),
+        ("lent_disk_bytes", "Room for weights and data, used or not.", capabilities["disk_bytes"]),
+        ("used_disk_bytes", "Size of the stored weights and data.", stored_bytes),
+        ("free_disk_bytes", "Free space on the data directory's disk.", sample.free_disk_bytes),
         ("matmul_flops", "Matrix multiplication speed in FLOP/s.", flops),
         ("reached_directly", "1 if peers can dial this node, 0 if it is relayed.", is_direct),
     ):

@@ -233,7 +233,7 @@ class Dashboard:
 
     async def metrics(self, request: web.Request) -> web.Response:
         """GET /metrics, for Prometheus. Only the owner gets the networks' names."""
-        sample = await metrics.sample_node(self._session)
+        sample = await metrics.sample_all(self._session)
         if not await self._owner.is_caller(request):
             sample = sample.without_names()
         text, kind = metrics.write(sample, request.headers.get("Accept", ""), in_node=self._in_node)

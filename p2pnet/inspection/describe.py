@@ -24,7 +24,7 @@ def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
     capabilities = (
         "cpus memory_bytes memory_used_bytes arch devices device threads matmul_gflops hosting "
         "serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s "
-        "workers"
+        "workers disk_bytes"
     )
     return {
         "peer_id": record.peer_id,

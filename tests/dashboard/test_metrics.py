@@ -22,7 +22,7 @@ def member(peer_id: str, **more: Any) -> dict[str, Any]:
     """The part of a `p2pnet members --json` row that the metrics need."""
     capabilities = {
         "device": "cpu", "cpus": 2.0, "memory_bytes": 4096, "memory_used_bytes": 1024,
-        "matmul_gflops": 30.0, "reach": "direct",
+        "matmul_gflops": 30.0, "reach": "direct", "disk_bytes": 900,
     }  # fmt: skip
     row = {"peer_id": peer_id, "state": "alive", "round_trip_s": None, "vnodes": 3}
     return {**row, "capabilities": capabilities, **more}
@@ -42,6 +42,7 @@ SEEN = Sample(
             "peers": 3, "records": 2, "record_bytes": 99, "round_trip_s": 0.02,
             "records_refused": 0, "requests_sent": 5, "requests_failed": 1, "requests_answered": 4,
         },
+        today={"kept_bytes": 600},
         events={"decided": 7, "member_came": 3},
         decided=map(json.dumps, [
             {"network": 'di"gits\n', "network_id": "ab", "step": 7, "loss": 0.5, "accuracy": 0.75},
@@ -53,6 +54,7 @@ SEEN = Sample(
             month_limit_bytes=99,
         ),
     ),
+    free_disk_bytes=500, open_proposals=0, release_number=2, release_age_s=60.0,
 )  # fmt: skip
 
 
@@ -82,6 +84,10 @@ def test_metrics_have_the_nodes_values() -> None:
     assert values(found["p2pnet_hop_sent_bytes"]) == {("bare", "cd"): 4096}
     assert values(found["p2pnet_sent_bytes"]) == {("grpc",): 7}
     assert values(found["p2pnet_received_bytes"]) == {("relayed",): 8}
+    for name, value in (("lent", 900), ("used", 600), ("free", 500)):
+        assert values(found[f"p2pnet_{name}_disk_bytes"]) == {(): value}
+    assert values(found["p2pnet_open_proposals"]) == {(): 0}
+    assert values(found["p2pnet_release_age_seconds"]) == {(): 60}
     assert values(found["p2pnet_month_traffic_bytes"]) == {(): 15}
     assert values(found["p2pnet_month_traffic_limit_bytes"]) == {(): 99}
 
