@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -23,7 +23,7 @@ from p2pnet.client.inference.prompt_choice import store_choice
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.session import Session
-from p2pnet.community.dataset_withdrawal import withdraw
+from p2pnet.community.dataset_withdrawal import drop, withdraw
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.graph.colocation import is_same, regrouped
@@ -390,9 +390,29 @@ class AsyncClient(Governance, ModelImporter):
     async def drop_data(self, name: str) -> dict[str, Any]:
         """Deletes a dataset that you registered, by name or id, and the copies that jobs made.
 
-        Returns what `p2pnet data drop --json` prints.
+        Returns what `p2pnet data drop --json` prints. For data that a community has accepted, this
+        is `withdraw_data`.
         """
-        return await withdraw(self.session, self.owner(), name)
+        return await drop(self.session, self.owner(), name)
+
+    async def withdraw_data(
+        self, name: str = "", *, examples: Collection[int] | None = None, author: str = ""
+    ) -> dict[str, Any]:
+        """Takes your data back from a community, for good. It needs no vote.
+
+        Returns what `p2pnet data withdraw --json` prints.
+
+        Args:
+            name: a dataset's name or id; by default all of your datasets.
+            examples: only these of its examples, numbered as by `read_data`.
+            author: for a governor: the name or id of the member whose data it is.
+
+        Raises:
+            NotFoundError: there is no such dataset or author.
+            UsageError: you may not withdraw it, or it has no such examples.
+            UnreachableError: no trusted node answers.
+        """
+        return await withdraw(self.session, self.owner(), name, examples, author)
 
     async def jobs(self) -> list[dict[str, Any]]:
         """Lists each network's latest training job, as `p2pnet jobs --json` prints them."""

@@ -275,6 +275,7 @@ class Client:
     training_mix = blocking(AsyncClient.training_mix)
     samples = blocking(AsyncClient.samples)
     drop_data = blocking(AsyncClient.drop_data)
+    withdraw_data = blocking(AsyncClient.withdraw_data)
     jobs = blocking(AsyncClient.jobs)
 
     create_community = blocking(AsyncClient.create_community)

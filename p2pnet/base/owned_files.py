@@ -39,6 +39,7 @@ _OURS = re.compile(
     r"|licenses/\.?[0-9a-f]{16}\.txt(\.\d+)?"
     r"|tokens/\.?[0-9a-f]{64}"
     r"|(guards|replies)/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"
+    r"|replies/\.?cleared(\.\d+)?"
     r"|tickets/([0-9a-f]{16}|\.[0-9a-f]{16}\.\d+)"
     rf"|(hosting|promised|services|runs)/({_ID}(\.\d)?|\.{_ID}(\.\d)?\.\d+)"
     rf"|datasets/({_ID}(\.dropped)?|\.{_ID}(\.dropped)?\.\d+)"

@@ -14,7 +14,9 @@ import click
 from p2pnet.base.clock import date_text
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
+from p2pnet.cli.fingerprints import is_interactive
 from p2pnet.cli.input_options import apply_table_options, table_options
+from p2pnet.cli.node.leave import confirm
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled
 from p2pnet.errors import UsageError
@@ -387,34 +389,61 @@ def drop(name: str, common: CommonOptions) -> None:
     """Delete a dataset that you registered from its holders.
 
     The tokenized or mixed copies that jobs have made are deleted too; outside a community, only
-    those of your own jobs. In a community, governors can also delete a member's dataset, and nobody
-    can delete one that is in the training mix.
+    those of your own jobs. In a community, governors can also delete a member's dataset that is
+    not in the training mix. For your own accepted data, this is `p2pnet data withdraw NAME`.
 
     \b
     JSON: name
     copies: [{"dataset_id", "name", "dropped"}], the datasets that were made from it
     releases: the community's releases that learned from it; null if that is unknown
     """
+    from p2pnet.community.dataset_withdrawal import report_lines
+
     with common.connect() as client:
         row = client.drop_data(name)
-    common.print(row, _dropped_lines(row))
+    common.print(row, report_lines(row))
 
 
-def _dropped_lines(row: dict[str, Any]) -> Iterator[str]:
-    yield f"{row['name']} is dropped: its holders delete it."
-    if dropped := sum(copy["dropped"] for copy in row["copies"]):
-        yield f"They also delete {counted(dropped, 'dataset')} that jobs made from it."
-    for copy in row["copies"]:
-        if not copy["dropped"]:
-            yield (
-                f"The dataset {copy['name'] or 'of a job'} gives it as a source, and stays until "
-                f"its owner runs `p2pnet data drop {copy['dataset_id']}`."
-            )
-    if row["releases"]:
-        yield (
-            f"{', '.join(row['releases'])} learned from it, as did any model that builds on those "
-            "weights. A governor can delete a superseded release with `p2pnet prune`."
-        )
+@data.command(example="data withdraw club --examples 2,5")
+@click.argument("name", metavar="[NAME]", required=False)
+@click.option(
+    "--examples", metavar="N,N",
+    help="Only these examples of NAME, by the numbers that `p2pnet data read` shows.",
+)  # fmt: skip
+@click.option(
+    "--from", "author", metavar="PERSON",
+    help="As a governor: the data of this member, by the name or id in `p2pnet data list`.",
+)  # fmt: skip
+@click.option("--yes", is_flag=True, help="Do not ask on a terminal before withdrawing everything.")
+@client_options
+def withdraw(
+    name: str | None, examples: str | None, author: str | None, yes: bool, common: CommonOptions
+) -> None:
+    """Take back your data from a community: some examples, the dataset NAME, or everything.
+
+    It needs no vote, and cannot be undone. The data leaves the training mix at once, and jobs on it
+    are stopped. Every node deletes it, with its earlier versions and all that was made from it.
+    Your own files and saved examples stay.
+
+    \b
+    JSON: datasets: [{"dataset_id", "name", "examples", "remainder"}]; examples is null for all,
+        and remainder is the id under which the others stay
+    jobs: the networks whose jobs are stopped
+    and the other keys of `p2pnet data drop`
+    """
+    from p2pnet.community.dataset_withdrawal import report_lines
+
+    if "" in (name, author):  # an unset variable in a script must not mean everything
+        raise click.UsageError("a name is empty: give one, or leave it out")
+    if examples is not None and not (name and re.fullmatch(r"\d{1,15}(, ?\d{1,15})*", examples)):
+        raise click.UsageError("give a dataset and its examples' numbers: NAME --examples 2,5")
+    if not (name or yes or common.as_json) and is_interactive():
+        whose = f"the data of {printable(author)}" if author else "your data"
+        confirm(f"Withdraw all {whose} from the community, for good?", "nothing is withdrawn")
+    numbers = None if examples is None else set(map(int, examples.split(",")))
+    with common.connect() as client:
+        row = client.withdraw_data(name or "", examples=numbers, author=author or "")
+    common.print(row, report_lines(row))
 
 
 def _count(row: dict[str, Any]) -> str:

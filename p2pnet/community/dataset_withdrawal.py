@@ -1,26 +1,142 @@
-"""Drops a dataset with the copies that jobs have made, and reports what is left of it."""
+"""Withdraws or drops datasets with the copies that jobs have made, and reports what is left."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.text import counted
 from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.datasets import stored_datasets
+from p2pnet.client.machine_names import authors_of
 from p2pnet.client.session import Session
-from p2pnet.errors import P2PNetError
+from p2pnet.client.withdrawals import withdrawals
+from p2pnet.errors import NotFoundError, P2PNetError, UsageError
+from p2pnet.language.feedback.withdrawing import Withdrawer
 from p2pnet.records.dataset_sources import copies_of, has_source
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.v1.data_pb2 import DatasetStatus
+from p2pnet.records.member_keys import resolve
+from p2pnet.records.withdrawals import has_name_of, was_usable
+from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
 
 logger = logging.getLogger(__name__)
 
 
-async def withdraw(session: Session, owner: KeyPair, name: str) -> dict[str, Any]:
+async def withdraw(
+    session: Session, user: KeyPair, name: str, examples: Collection[int] | None, person: str
+) -> dict[str, Any]:
+    """Returns what `p2pnet data withdraw --json` prints. Raises as `AsyncClient.withdraw_data`."""
+    if examples is not None and not (name and examples):
+        raise UsageError("give a dataset's name, and the numbers of its examples to withdraw")
+    if (community := await session.community()) is None:
+        raise UsageError("this node is in no community: `p2pnet data drop NAME` deletes a dataset")
+    withdrawer = await Withdrawer.open(session, user, community)
+    author = await _author_named(session, withdrawer, person) if person else user.peer_id
+    if not name:
+        await withdrawer.whole(withdrawer.of_author(author))
+    elif examples is None:
+        await withdrawer.whole(withdrawer.versions_of(_named(withdrawer, name, author)))
+    else:
+        await withdrawer.numbered_examples(_named(withdrawer, name, author), examples)
+    return await report(session, withdrawer.to_json())
+
+
+async def _author_named(session: Session, withdrawer: Withdrawer, person: str) -> str:
+    if any(each.author == person for each in withdrawer.entries.values()):
+        return person
+    held = [dataset for dataset, _ in withdrawer.held.values()]
+    authors = await with_timeout(authors_of(session, held, withdrawer.statuses))
+    try:
+        return resolve(person, authors.values(), "author").peer_id
+    except NotFoundError:
+        raise NotFoundError(
+            f"{person[:80]!r} is not the author of any dataset: `p2pnet data list` names them"
+        ) from None
+
+
+def _named(withdrawer: Withdrawer, name: str, author: str) -> Withdrawal:
+    """Another person's data needs that person's name too, so that no slip deletes it."""
+    named = [each for each in withdrawer.entries.values() if name in (each.dataset_id, each.name)]
+    own = [each for each in named if each.author == author]
+    found = [each for each in own if each.dataset_id in withdrawer.held] or own[-1:]
+    if len(found) > 1:
+        ids = ", ".join(each.dataset_id for each in found)
+        raise UsageError(f"several datasets are named {name!r}: use an id, one of {ids}")
+    if named and not found:
+        raise UsageError(
+            f"{name} has another author: a governor can withdraw it with --from {named[0].author}"
+        )
+    if not found:
+        raise NotFoundError(f"{name!r} is not training data of `p2pnet data list`")
+    return found[0]
+
+
+async def report(session: Session, done: Mapping[str, Any]) -> dict[str, Any]:
+    """Adds to a `Withdrawer`'s result which copies are gone, and what remains."""
+    ids, known = {row["dataset_id"] for row in done["datasets"]}, await withdrawals(session)
+    withdrawn = [each for each in known if each.dataset_id in ids]
+    gone = [
+        copy
+        for copy in known
+        if copy.is_copy and copy.dataset_id not in ids
+        if any(
+            each.author == copy.author and each.withdrawn_at_ms <= copy.withdrawn_at_ms
+            for each in withdrawn
+        )
+    ]
+    held, _ = await with_timeout(stored_datasets(session))
+    copies = [{"dataset_id": each.dataset_id, "name": each.name, "dropped": True} for each in gone]
+    copies += [
+        {"dataset_id": name, "name": other.about.name, "dropped": False}
+        for name, (other, _) in held.items()
+        if any(
+            has_name_of(other.about, each) and was_usable(each, other.about) for each in withdrawn
+        )
+    ]
+    return {**done, "copies": copies, "releases": await _releases(session, [*withdrawn, *gone])}
+
+
+def report_lines(row: Mapping[str, Any]) -> Iterator[str]:
+    """Puts the result of `withdraw` or `drop` into words."""
+    if "datasets" not in row:
+        yield f"{row['name']} is dropped: its holders delete it."
+    elif not row["datasets"]:
+        yield "There is nothing to withdraw: `p2pnet data list` shows who has stored what."
+        return
+    else:
+        for each in row["datasets"]:
+            what = "all" if each["examples"] is None else counted(each["examples"], "example")
+            rest = " Its other examples stay as they were." if each["remainder"] else ""
+            yield f"Withdrawn: {what} of {each['name'] or each['dataset_id']}.{rest}"
+        yield "No job learns that any more. Every node deletes it, now or when it is back online."
+    if dropped := sum(copy["dropped"] for copy in row["copies"]):
+        yield f"They also delete {counted(dropped, 'dataset')} that jobs made from it."
+    for copy in row["copies"]:
+        if not copy["dropped"]:
+            yield (
+                f"The dataset {copy['name'] or 'of a job'} gives it as a source, and stays until "
+                f"its owner runs `p2pnet data drop {copy['dataset_id']}`."
+            )
+    for name in row.get("jobs", ()):
+        yield f"The job of {name} had it, and is stopped: a governor can start a new one."
+    if row["releases"]:
+        yield (
+            f"{', '.join(row['releases'])} learned from it, as did any model that builds on those "
+            "weights. A governor can delete a superseded release with `p2pnet prune`."
+        )
+
+
+async def drop(session: Session, owner: KeyPair, name: str) -> dict[str, Any]:
     """Returns what `p2pnet data drop --json` prints. Raises as `datasets.drop`."""
+    if (community := await session.community()) is not None:
+        withdrawer = await Withdrawer.open(session, owner, community)
+        if entries := _withdrawn_by_drop(withdrawer, owner.peer_id, name):
+            await withdrawer.whole(entries)
+            return {"name": name} | await report(session, withdrawer.to_json())
     before, statuses = await with_timeout(stored_datasets(session))
     dataset = await with_timeout(datasets.drop(session, owner, name))
 
@@ -42,8 +158,39 @@ async def withdraw(session: Session, owner: KeyPair, name: str) -> dict[str, Any
             }
             for copy in copies
         ],
-        "releases": await _releases(session, [dataset, *copies]),
+        "releases": await _releases(session, list(map(_as_withdrawn, (dataset, *copies)))),
     }
+
+
+def _as_withdrawn(dataset: OpenDataset) -> Withdrawal:
+    about = dataset.about
+    return Withdrawal(
+        dataset_id=dataset.dataset_id,
+        name=about.name,
+        created_at_ms=about.created_at_ms,
+        withdrawn_at_ms=wall_ms(),
+        was_accepted=True,
+    )
+
+
+def _withdrawn_by_drop(withdrawer: Withdrawer, user: str, name: str) -> list[Withdrawal]:
+    """Dropping accepted data withdraws it: for its author, or for a governor once it is removed."""
+    stored = (withdrawer.entries.get(each) for each in withdrawer.held)
+    named = [each for each in stored if each and name in (each.dataset_id, each.name)]
+    if len(named := [each for each in named if each.author == user] or named) != 1:
+        return []
+    versions, community = withdrawer.versions_of(entry := named[0]), withdrawer.community
+    statuses = [withdrawer.statuses.get(each.dataset_id) for each in versions]
+    if not any(each is None or each.was_listed or each.proposed_until_ms for each in statuses):
+        return []
+    if entry.author == user:
+        return versions
+    authors = (
+        each.author for each in withdrawer.entries.values() if each.dataset_id in community.mix
+    )
+    is_removed = withdrawer.statuses[entry.dataset_id].was_listed and entry.author not in authors
+    is_excerpt = entry.original != entry.dataset_id
+    return versions if is_removed and not is_excerpt and user in community.governors else []
 
 
 async def _drop_own_job_copies(
@@ -58,7 +205,7 @@ async def _drop_own_job_copies(
             logger.warning("%s", error)
 
 
-async def _releases(session: Session, data: Sequence[OpenDataset]) -> list[str] | None:
+async def _releases(session: Session, withdrawn: Sequence[Withdrawal]) -> list[str] | None:
     """The community's releases that were trained on any of this data; None if that is unknown."""
     from p2pnet.community.releases.release_list import trained_on
 
@@ -66,8 +213,7 @@ async def _releases(session: Session, data: Sequence[OpenDataset]) -> list[str] 
     if community is None or community.release is None:
         return []
     try:
-        find = trained_on
-        numbers = await with_timeout(find(session, community.community_id, data))
+        numbers = await with_timeout(trained_on(session, community.community_id, withdrawn))
     except P2PNetError as error:
         logger.warning("cannot tell which releases learned from it: %s", error)
         return None

@@ -9,7 +9,8 @@ what `p2pnet status` prints.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import runs_in
 from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import find_names
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.community.charters import charters
 from p2pnet.community.membership import communities, credits
 from p2pnet.community.membership.trusted_overview import UNDER_WAY
@@ -61,6 +63,7 @@ class CommunityPoller:
         self._actions_done = actions_done
         self._session, self._board = session, board
         self._community: Community | None = None
+        self._replaced: Mapping[str, str] = {}  # as the trusted nodes have last said
         self._me = ""
 
     async def run(self, *, with_timeline: bool = False) -> None:
@@ -70,7 +73,7 @@ class CommunityPoller:
             ("decisions", self._decisions, self._actions_done, DECISIONS_EVERY_S),
             ("networks", self._networks, lambda: board.get("networks"), CONTRIBUTORS_EVERY_S),
             ("trainers", self._trainers, self._commits, CONTRIBUTORS_EVERY_S),
-            ("data", self._data, self._proposed_data, CONTRIBUTORS_EVERY_S),
+            ("data", self._data, self._data_inputs, DECISIONS_EVERY_S),
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(repeat(self._poll_local_node))
@@ -138,6 +141,7 @@ class CommunityPoller:
         known = {"id": community.community_id, "name": community.name}
         if community.charter is None:
             return known | {"found": False, "refused": (await self._session.info()).why_refused}
+        community = replace(community, replaced=self._replaced)
         live = await self._session.live_member_records()
         row = await communities.invite(self._session)
         invitation = pick(row, "link scope private") | {"join": community_view.join_command(row)}
@@ -205,15 +209,21 @@ class CommunityPoller:
         proposals = (self._board.get("community/decisions") or {}).get("proposals", ())
         return [each for proposal in proposals for each in proposal["added_data"]]
 
+    def _data_inputs(self) -> object:
+        return self._proposed_data(), self._actions_done()
+
     async def _data(self, community: Community) -> dict[str, Any]:
         """The datasets in the training mix and in open proposals, by id."""
-        wanted = [*community.mix, *self._proposed_data()]
-        if not wanted:
+        if not (wanted := [*community.mix, *self._proposed_data()]):
             return {}
+        community = await with_withdrawals(self._session, community)
+        wanted = list(community.without_withdrawn(dict.fromkeys(wanted, 1.0)))
         held, statuses = await datasets.held_by_trusted(self._session, community)
         if statuses is None:
             raise UnreachableError(NO_TRUSTED)
-        return await _describe(self._session, wanted, held, statuses)
+        described = await _describe(self._session, wanted, held, statuses)
+        self._replaced = community.replaced
+        return described
 
 
 async def waiting_datasets(session: Session) -> list[dict[str, Any]]:
@@ -224,7 +234,7 @@ async def waiting_datasets(session: Session) -> list[dict[str, Any]]:
     if statuses is None:
         raise UnreachableError(NO_TRUSTED)
     found = sorted((dataset for dataset, _ in held.values()), key=lambda it: it.about.created_at_ms)
-    states = states_of(found, statuses, community.mix)
+    states = states_of(found, statuses, (await with_withdrawals(session, community)).mix)
     waiting = [
         each.dataset_id
         for each in found
@@ -241,8 +251,10 @@ async def _describe(
     """Looks up the contributors' names for `community_view.datasets_of`."""
     found = {each: dataset_json(*held[each]) for each in wanted if each in held}
     for name, row in found.items():
-        if (original := original_of(held[name][0], statuses)).dataset_id != name:
-            row.update(owner=original.author, excerpt_of=original.dataset_id)
+        row["owner"], original, _ = original_of(held[name][0], statuses)
+        row.pop("excerpt_of", None)
+        if original != name:
+            row["excerpt_of"] = original
     owners = {row["owner"] for row in found.values()}
     members = (
         MemberRecord.FromString(row.member_record.payload) for row in await session.members()

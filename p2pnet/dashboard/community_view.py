@@ -157,6 +157,7 @@ def datasets_of(
         return {
             **pick(dataset, "name size_bytes"),
             **(pick(dataset, "excerpt_of") if "excerpt_of" in dataset else {}),
+            "author": dataset["owner"],
             "samples": count,
             "unit": unit,
             "by": None if name == "" else {"id": contributor, "name": name or ""},

@@ -15,6 +15,7 @@ from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import runs_in
 from p2pnet.client.session import Session
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.community.charters.left_out import ExampleKeys, are_versions, read_left_out
 from p2pnet.dashboard.record_view import fields_json
 from p2pnet.data.stored_records import Fields, holds_records
@@ -231,10 +232,12 @@ class DatasetReviewer:
         """
         session, stop = self._session, start + REVIEW_PAGE_RECORDS
         async with self._lock:
+            community, held, statuses = await self._datasets()
+            if self._dataset_id not in held:
+                self._dataset_id, self._findings = "", []
+            if dataset_id not in held:
+                raise NotFoundError("this dataset has expired, or was deleted or replaced")
             if start == 0 or dataset_id != self._dataset_id:
-                community, held, statuses = await self._datasets()
-                if dataset_id not in held:
-                    raise NotFoundError("this dataset has expired, or was deleted or replaced")
                 dataset, holders = held[dataset_id]
                 about = dataset.about
                 if not holds_records(about) or about.size_bytes > REVIEWED_BYTES_MAX:
@@ -264,4 +267,4 @@ class DatasetReviewer:
         held, statuses = await datasets.held_by_trusted(self._session, community)
         if statuses is None:
             raise datasets.no_trusted_error(community)
-        return community, held, statuses
+        return await with_withdrawals(self._session, community), held, statuses

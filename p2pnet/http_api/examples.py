@@ -1,4 +1,4 @@
-"""The routes by which the chat page saves, lists, deletes and contributes training examples.
+"""The routes by which the chat page saves, lists, contributes and withdraws training examples.
 
 They read private conversations, and publish under the user's key. So the API's key, which other
 people and programs may have, is not enough: they also need the token of the data dir's owner.
@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from aiohttp import web
 from pydantic import BaseModel
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.community.dataset_withdrawal import report, report_lines
 from p2pnet.errors import UsageError
 from p2pnet.http_api.http_owner import Owner
 from p2pnet.language.feedback import contributing
@@ -36,6 +37,10 @@ class _ContributeRequest(BaseModel):
     reviewed: set[str]
 
 
+class _WithdrawRequest(BaseModel):
+    examples: set[str] | None  # None: all
+
+
 class ExampleRoutes:
     """The request handlers, for the owner of `data_dir`."""
 
@@ -52,6 +57,7 @@ class ExampleRoutes:
         app.router.add_delete("/examples/{id}", self.delete)
         app.router.add_get("/contribution", self.contribution)
         app.router.add_post("/contribution", self.contribute)
+        app.router.add_post("/withdrawal", self.withdraw)
 
     async def examples(self, request: web.Request) -> web.Response:
         """GET /examples: the saved examples, oldest first. This needs no peers."""
@@ -92,8 +98,23 @@ class ExampleRoutes:
             examples = await asyncio.to_thread(self._saved.read)
             if given.reviewed != set(examples):
                 raise UsageError("the saved examples have changed: review them again")
-            if not examples:
-                raise UsageError("there are no saved examples: keep or edit a reply first")
             client, dates = self._client, await asyncio.to_thread(self._saved.dates)
             row = await contributing.contribute(client.session, client.owner(), examples, dates)
-        return web.json_response(row)
+        return web.json_response(row | {"withdrawn": await self._in_words(row["withdrawn"])})
+
+    async def withdraw(self, request: web.Request) -> web.Response:
+        """POST /withdrawal: takes contributed examples back. They stay saved on this machine."""
+        self._owner.check_token(request)
+        ids = _WithdrawRequest.model_validate_json(await request.read()).examples
+        async with self._contributing:
+            session, owner = self._client.session, self._client.owner()
+            if ids is None:
+                done = (await contributing.contribute(session, owner, {}))["withdrawn"]
+            else:
+                done = await contributing.take_back(session, owner, ids.__contains__)
+        return web.json_response({"withdrawn": await self._in_words(done)})
+
+    async def _in_words(self, done: dict[str, Any]) -> list[str]:
+        return (
+            list(report_lines(await report(self._client.session, done))) if done["datasets"] else []
+        )

@@ -8,6 +8,7 @@ from typing import Any
 from p2pnet.client import datasets
 from p2pnet.client.machine_names import authors_of
 from p2pnet.client.session import Session
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.data.dataset_json import dataset_json
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.excerpts import Statuses, original_of
@@ -33,7 +34,7 @@ async def rows_by_id(
     """Describes datasets. In a community they must be all, since each has a state among them."""
     found, community = [dataset for dataset, _ in held.values()], await session.community()
     authors, rows = await authors_of(session, found, statuses), {}
-    mix = {} if community is None else community.mix
+    mix = (await with_withdrawals(session, community)).mix if community and statuses else {}
     states = states_of(found, statuses, mix)
     for name, (dataset, holders) in held.items():
         author = authors[original_of(dataset, statuses).author]

@@ -8,7 +8,7 @@ Other members only do work that can be repeated, and it is verified before it co
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, Protocol
 
 from p2pnet.base import keys
@@ -43,11 +43,14 @@ class Community:
         charter: the version in force. Until it is found, nobody is trusted and no network belongs
             to the community.
         revoked: the peers whose credentials a governor has revoked.
+        replaced: by a withdrawn dataset's id, that of its remainder, or "". Only trusted nodes
+            know these; see `p2pnet.client.withdrawals`.
     """
 
     community_id: str
     charter: Service | None = None
     revoked: Container[str] = frozenset()
+    replaced: Mapping[str, str] = field(default_factory=dict, compare=False)
     serves_strangers: ClassVar[Literal[False]] = False
 
     @classmethod
@@ -119,6 +122,11 @@ class Community:
         return None if self.charter is None else self.charter.release
 
     @property
+    def release_id(self) -> str:
+        """The network id of the latest release; "" before the first."""
+        return "" if self.release is None else self.release.network_id
+
+    @property
     def access(self) -> Access:
         """Who may train, run and export the community's networks."""
         return access_of(self._decided)
@@ -136,9 +144,20 @@ class Community:
         return self.terms.verifiers
 
     @property
-    def mix(self) -> dict[str, float]:
-        """The training mix: the weight of each listed dataset, by id."""
+    def signed_mix(self) -> dict[str, float]:
+        """The weight of each dataset that the charter lists, by id."""
         return mix_of(self._decided)
+
+    @property
+    def mix(self) -> dict[str, float]:
+        """The training mix: the `signed_mix`, less what was withdrawn."""
+        return self.without_withdrawn(self.signed_mix)
+
+    def without_withdrawn(self, mix: Mapping[str, float]) -> dict[str, float]:
+        """A mix in which each withdrawn dataset has left its place to its remainder, if any."""
+        present = {self.replaced.get(name, name): weight for name, weight in mix.items()}
+        present.pop("", None)
+        return present
 
     @property
     def hosts_note(self) -> str:

@@ -154,7 +154,8 @@ def _check_facts(about: records_pb2.Dataset) -> None:
     if about.records.HasField("excerpt_of"):
         keys.public_key_of(about.records.excerpt_of.author)
         check_network_id(about.records.excerpt_of.dataset_id)
-    for each in filter(None, (about.names_of, *(source.dataset_id for source in about.sources))):
+    sources = (source.dataset_id for source in about.sources)
+    for each in filter(None, (about.names_of, about.records.remainder_of, *sources)):
         check_network_id(each)
 
 
@@ -163,9 +164,13 @@ def dataset_id_of(signed: common_pb2.Signed) -> str:
     return keys.sha256(signed.payload)[:16].hex()
 
 
-def sign_drop(owner: KeyPair, dataset_id: str) -> common_pb2.Signed:
+def sign_drop(
+    owner: KeyPair, dataset_id: str, *, is_withdrawal: bool = False, remainder: str = ""
+) -> common_pb2.Signed:
     """Signs the owner's statement that holders may delete a dataset."""
-    drop = records_pb2.DatasetDrop(dataset_id=dataset_id)
+    drop = records_pb2.DatasetDrop(
+        dataset_id=dataset_id, is_withdrawal=is_withdrawal, remainder=remainder
+    )
     return owner.sign(keys.DATASET_DROP, drop.SerializeToString(deterministic=True))
 
 

@@ -28,8 +28,10 @@ def original_of(dataset: OpenDataset, statuses: Statuses) -> Original:
     """What an excerpt was made from. Any other dataset is its own original."""
     records = dataset.about.records
     status = statuses.get(dataset.dataset_id, DatasetStatus())
+    if status.original:
+        author, dataset_id = status.author, status.original
     # Otherwise a member could replace another's examples, or publish under that one's name.
-    if status.by_governor and records.HasField("excerpt_of"):
+    elif status.by_governor and records.HasField("excerpt_of"):
         author, dataset_id = records.excerpt_of.author, records.excerpt_of.dataset_id
     else:
         author, dataset_id = peer_id_of(dataset.about.owner), dataset.dataset_id

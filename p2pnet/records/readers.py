@@ -25,7 +25,8 @@ def reads_everything(policy: Policy, peer_ids: Sequence[str]) -> bool:
 
 def may_read_dataset(policy: Policy, dataset: OpenDataset, peer_ids: Sequence[str]) -> bool:
     """Whether a caller that may connect at all may also read a dataset's samples."""
-    if peer_id_of(dataset.about.owner) in peer_ids:
+    authors = peer_id_of(dataset.about.owner), dataset.about.records.excerpt_of.author
+    if any(author in peer_ids for author in filter(None, authors)):
         return True
     if policy.serves_strangers:
         return policy.is_private

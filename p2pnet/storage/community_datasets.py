@@ -3,15 +3,19 @@
 A dataset is uploaded to one trusted node, which admits it by the rules of `contributions`. Trusted
 nodes regularly compare what they hold (anti-entropy), and fetch the datasets and tombstones that
 they lack. A node that is no longer trusted hands its datasets over, and then deletes them.
+
+A withdrawal is a tombstone that no mix, proposal or job prevents; see `withdrawal_table`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Iterable, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
@@ -19,7 +23,14 @@ from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import peer_id_of
 from p2pnet.base.tasks import call_each, cancel_all
 from p2pnet.base.versioned_files import MessageFormat, unusable
-from p2pnet.errors import LocalError, NotFoundError, P2PNetError, RefusedError, ResourceError
+from p2pnet.errors import (
+    LocalError,
+    NotFoundError,
+    P2PNetError,
+    RefusedError,
+    RemoteError,
+    ResourceError,
+)
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
     BAD_REQUEST,
@@ -28,6 +39,7 @@ from p2pnet.hops.refusals import (
     NO_ACCESS,
     NO_MEMORY,
     NOT_GRANTED,
+    STATE_LOST,
     refused_as,
 )
 from p2pnet.net.rpc.methods import Caller
@@ -37,12 +49,18 @@ from p2pnet.records.dataset_sources import copies_of, has_source
 from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop, sign_drop
 from p2pnet.records.excerpts import original_of
 from p2pnet.records.manifest import TRUSTED_MAX
+from p2pnet.records.policy import Policy
+from p2pnet.records.record_lines import check_remainder
 from p2pnet.records.seats import BANNED_TEXT
+from p2pnet.records.withdrawals import is_training_data
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.dataset_service import KEEP_TIMEOUT_S, SHARD_FILE_BYTES_MAX, DatasetService
+from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for, why_not_withdrawn
+from p2pnet.storage.withdrawn_jobs import end_jobs
 from p2pnet.v1 import common_pb2, data_pb2, vnode_pb2
-from p2pnet.v1.data_pb2 import DatasetStatus
+from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
+from p2pnet.v1.records_pb2 import DatasetDrop
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +87,7 @@ class CommunityDatasets(DatasetService):
     before the node joined, and are left alone.
 
     Args:
-        file: where the statuses are saved; None in the simulator, which has no real files.
+        file: for statuses and withdrawals; None in the simulator, which has no real files.
     """
 
     def __init__(
@@ -85,7 +103,10 @@ class CommunityDatasets(DatasetService):
         """Raises LocalError if a file is damaged."""
         super().__init__(swarm, blobs, directory, enabled=enabled, state_url=state_url)
         self._file, self._saving = file, asyncio.Lock()
-        self._statuses = _load(file)
+        saved = _load(file)
+        self._statuses = {status.dataset_id: status for status in saved.statuses}
+        self._withdrawals = WithdrawalTable(saved.withdrawals)
+        self._swept: tuple[object, ...] = ()  # the withdrawals and datasets that were last compared
         self._saved = self._sealed()
         self._uploads: dict[str, _Upload] = {}
         self._copying: dict[str, asyncio.Task[None]] = {}
@@ -93,18 +114,26 @@ class CommunityDatasets(DatasetService):
         self._warned: dict[str, None] = {}
         self._were_trusted: set[tuple[str, str]] = set()  # (community, node), since the start
 
+    def _policy(self) -> Policy:
+        policy = self._swarm.policy()
+        if policy.serves_strangers:
+            return policy
+        return replace(policy, replaced=self._withdrawals.replaced)
+
     # Admission
 
     def _as_trusted(self) -> Community:
         """This node's community. Raises RefusedError unless this node stores its datasets."""
-        community, me = self._swarm.policy(), self._swarm.keypair.peer_id
+        community, me = self._policy(), self._swarm.keypair.peer_id
         if community.serves_strangers or me not in community.trusted:
             raise RefusedError("only a community's trusted nodes store its data", code=NOT_GRANTED)
         if not self._enabled:
             raise RefusedError("this peer contributes no storage", code=NO_MEMORY)
         return community
 
-    def _admit(self, community: Community, status: DatasetStatus, *, is_upload: bool) -> None:
+    def _admit(
+        self, community: Community, dataset: OpenDataset, status: DatasetStatus, *, is_upload: bool
+    ) -> None:
         """Reserves space for a dataset, or raises RefusedError.
 
         Another trusted node has applied the member's limit to what is not an upload.
@@ -112,11 +141,19 @@ class CommunityDatasets(DatasetService):
         name = status.dataset_id
         if name in self._dropped and name not in community.mix:
             raise RefusedError("this dataset was deleted", code=CLOSED)
+        records = dataset.about.records
+        is_new_excerpt = is_upload and not records.remainder_of
+        if self._withdrawals.cause_of(dataset, status) or (
+            is_new_excerpt and records.excerpt_of.dataset_id in community.replaced
+        ):
+            raise RefusedError("it has data that was withdrawn: start again", code=CLOSED)
         if is_upload and 0 < contributions.deleted_at_ms(status) < wall_ms():
             raise RefusedError("this dataset has expired: check the clock", code=CLOSED)
         others = [each for each in self._statuses.values() if each.dataset_id != name]
         pending = contributions.pending(community, others)
-        if not contributions.pending(community, [status]):
+        if self._is_expected_remainder(community, status, others):
+            pass
+        elif not contributions.pending(community, [status]):
             if len(others) - len(pending) >= contributions.ACCEPTED_MAX:
                 why = f"a community has up to {contributions.ACCEPTED_MAX} datasets: drop some"
                 raise RefusedError(why, code=NO_MEMORY)
@@ -127,6 +164,17 @@ class CommunityDatasets(DatasetService):
         ):
             raise RefusedError(why, code=NO_MEMORY)
         self._statuses[name] = status
+
+    def _is_expected_remainder(
+        self, community: Community, status: DatasetStatus, others: Iterable[DatasetStatus]
+    ) -> bool:
+        """Whether it is uploaded for a withdrawal, which no limit may prevent."""
+        if (dataset := self._kept.get(status.remainder_of)) is None:
+            return False
+        if (whole := self._status_of(community, dataset)) is None:
+            return False
+        may_withdraw = not why_not_withdrawn(community, entry_for(dataset, whole), status.owner)
+        return may_withdraw and contributions.is_only_remainder(status, whole, others)
 
     def _may_bring(self, community: Community, dataset: OpenDataset, caller: Caller) -> bool:
         """Whether a caller may have a dataset stored that no trusted node holds.
@@ -151,7 +199,7 @@ class CommunityDatasets(DatasetService):
     async def _put_shard(
         self, chunks: AsyncIterator[data_pb2.ShardChunk], caller: Caller
     ) -> vnode_pb2.BlobPutReply:
-        if self._swarm.policy().serves_strangers:
+        if self._policy().serves_strangers:
             return await super()._put_shard(chunks, caller)
         community, first = self._as_trusted(), await anext(chunks, None)
         if any(map(self._swarm.seats.is_banned, caller.peer_ids)):
@@ -190,13 +238,13 @@ class CommunityDatasets(DatasetService):
         if dataset.dataset_id in self._copying:
             raise RefusedError("this peer is fetching the dataset", code=BUSY)
         try:
-            self._admit(community, status, is_upload=True)
+            self._admit(community, dataset, status, is_upload=True)
         except RefusedError:
             for name, other in list(self._uploads.items()):
                 is_own = other.dataset.about.owner == dataset.about.owner
                 if is_own and status.owner in caller.peer_ids and not other.is_receiving:
                     await self._forget(name)
-            self._admit(community, status, is_upload=True)
+            self._admit(community, dataset, status, is_upload=True)
         upload = self._uploads.setdefault(status.dataset_id, _Upload(dataset, self._swarm.now()))
         await self._save()
         return upload
@@ -206,7 +254,7 @@ class CommunityDatasets(DatasetService):
     async def _list(
         self, request: data_pb2.ListDatasetsRequest, caller: Caller
     ) -> data_pb2.ListDatasetsReply:
-        community = self._swarm.policy()
+        community = self._policy()
         if community.serves_strangers:
             return await super()._list(request, caller)
         reply, known = data_pb2.ListDatasetsReply(), dict.fromkeys(request.known)
@@ -220,12 +268,18 @@ class CommunityDatasets(DatasetService):
                 if not any(peer in community.trusted for peer in caller.peer_ids):
                     reply.statuses[-1].ip_group = ""  # a contributor's address is private
         reply.dropped.extend(self._dropped[name] for name in known if name in self._dropped)
+        table = self._withdrawals
+        reply.last_withdrawal_ms = table.last_ms
+        if not request.with_withdrawals:
+            reply.withdrawals.extend(filter(None, map(table.get, known)))
+        elif request.withdrawals_digest != table.digest:
+            reply.withdrawals.extend(table)
         return reply
 
     async def _store_dataset(
         self, request: data_pb2.StoreDatasetRequest, caller: Caller
     ) -> data_pb2.StoreDatasetReply:
-        if self._swarm.policy().serves_strangers:
+        if self._policy().serves_strangers:
             return await super()._store_dataset(request, caller)
         community, dataset = self._as_trusted(), open_dataset(request.dataset)
         name = dataset.dataset_id
@@ -272,8 +326,25 @@ class CommunityDatasets(DatasetService):
             raise RefusedError("the dataset's shards were not uploaded", code=BAD_REQUEST)
         return await self._fetch(community, dataset, status, holders)
 
+    async def _drop(
+        self, request: data_pb2.DropDatasetRequest, caller: Caller
+    ) -> data_pb2.DropDatasetReply:
+        if request.copy_from:
+            if not _is_governor(community := self._as_trusted(), caller):
+                raise RefusedError("only a governor moves a community", code=NOT_GRANTED)
+            asked = self._with_withdrawals(name=community.community_id)
+            with refused_as(BUSY, RemoteError):
+                reply = await self._swarm.call(request.copy_from, asked, timeout_s=SYNC_TIMEOUT_S)
+            return data_pb2.DropDatasetReply(
+                stopped=await self._record(community, reply.withdrawals)
+            )
+        _, signer = open_drop(request.drop)
+        if (drop := DatasetDrop.FromString(request.drop.payload)).is_withdrawal:
+            return data_pb2.DropDatasetReply(stopped=await self._withdraw(drop, peer_id_of(signer)))
+        return await super()._drop(request, caller)
+
     async def _give_up(self, drop: common_pb2.Signed) -> None:
-        (name, signer), community = open_drop(drop), self._swarm.policy()
+        (name, signer), community = open_drop(drop), self._policy()
         dataset = self._kept.get(name)
         if community.serves_strangers or dataset is None:
             return await super()._give_up(drop)
@@ -316,6 +387,74 @@ class CommunityDatasets(DatasetService):
         status = self._statuses.get(source.dataset_id, DatasetStatus())
         return has_source(copy.about, source, by_name=status.by_governor or status.was_listed)
 
+    # Withdrawals
+
+    async def _withdraw(self, drop: DatasetDrop, signer: str) -> list[str]:
+        """Returns as `_record`. Raises RefusedError."""
+        community, name = self._as_trusted(), drop.dataset_id
+        dataset, entry = self._kept.get(name), deepcopy(self._withdrawals.get(name))
+        if entry is not None and entry.withdrawn_at_ms:
+            if drop.remainder not in ("", entry.remainder):
+                raise RefusedError("it has changed in the meantime: try again", code=BUSY)
+        elif dataset is not None and (status := self._status_of(community, dataset)) is not None:
+            if not is_training_data(dataset, status):
+                raise RefusedError("it is no training data", code=NOT_GRANTED)
+            entry = entry_for(dataset, status)
+        if entry is None:
+            raise RefusedError("this trusted node does not have it", code=STATE_LOST)
+        if why := why_not_withdrawn(community, entry, signer):
+            raise RefusedError(why, code=NOT_GRANTED)
+        if drop.remainder != entry.remainder and drop.remainder:
+            entry.release = community.release_id
+            if why := self._withdrawals.why_no_remainder(entry):
+                raise RefusedError(why, code=NOT_GRANTED)
+            await self._adopt_remainder(name, drop.remainder, signer)
+        entry.withdrawn_at_ms, entry.release = wall_ms(), community.release_id
+        entry.remainder = drop.remainder
+        return await self._record(community, [entry])
+
+    async def _adopt_remainder(self, name: str, remainder: str, signer: str) -> None:
+        """Raises RefusedError unless it is the signer's, and has only that dataset's records."""
+        if not (self._holds(name) and self._holds(remainder) and remainder in self._statuses):
+            raise RefusedError("this trusted node lacks the remainder", code=STATE_LOST)
+        whole, part = self._kept[name].about, self._kept[remainder].about
+        statuses, get = (
+            (self._statuses[remainder], self._statuses[name]),
+            self._blobs.local.store.get,
+        )
+        if part.records.remainder_of != name or peer_id_of(part.owner) != signer:
+            raise RefusedError("the remainder was made for another withdrawal", code=NOT_GRANTED)
+        part_shards, whole_shards = (
+            map(get, map(bytes.hex, each.shards)) for each in (part, whole)
+        )
+        try:
+            await asyncio.to_thread(check_remainder, part, part_shards, whole, whole_shards)
+        except (ValueError, NotFoundError, ResourceError) as error:
+            raise RefusedError(f"the remainder is invalid: {error}", code=NOT_GRANTED) from None
+        contributions.inherit(*statuses)
+
+    async def _record(self, community: Community, entries: Iterable[Withdrawal]) -> list[str]:
+        """Deletes what they withdraw. Returns the names of the networks whose jobs end by that.
+
+        The entries are saved first, so that an interrupted deletion goes on after a restart.
+        """
+        table = self._withdrawals
+        table.merge(community, entries)
+        if (state := (table.digest, *self._kept)) != self._swept:
+            rows = ((each, self._status_of(community, each)) for each in self._kept.values())
+            doomed = table.spread(community, [(each, status) for each, status in rows if status])
+            await self._save()
+            for dataset in doomed:
+                await self._delete(dataset)
+            self._swept = state
+        return await end_jobs(self._swarm, self._blobs.networks.logs().values(), table.replaced)
+
+    def _with_withdrawals(self, **fields: Any) -> data_pb2.ListDatasetsRequest:
+        digest = self._withdrawals.digest
+        return data_pb2.ListDatasetsRequest(
+            with_withdrawals=True, withdrawals_digest=digest, **fields
+        )
+
     # Storage
 
     def _status_of(self, community: Community, dataset: OpenDataset) -> DatasetStatus | None:
@@ -325,6 +464,7 @@ class CommunityDatasets(DatasetService):
             self._statuses[name] = contributions.new_status(community, dataset, "", now_ms)
         if (status := self._statuses.get(name)) is not None:
             contributions.review(community, status, dataset, now_ms)
+            self._withdrawals.attribute(dataset, status)
             original = self._statuses.get(original_of(dataset, self._statuses).dataset_id, status)
             original.was_listed |= status.was_listed  # or it looks new when its excerpt is gone
         return status
@@ -341,7 +481,7 @@ class CommunityDatasets(DatasetService):
             contributions.review(community, status, dataset, wall_ms())
             if await self._has_expired(dataset, contributions.deleted_at_ms(status)):
                 raise RefusedError("this dataset has expired: check the clock", code=CLOSED)
-            self._admit(community, status, is_upload=False)
+            self._admit(community, dataset, status, is_upload=False)
         await self._copy(dataset, holders)
 
     async def _copy(self, dataset: OpenDataset, holders: Sequence[str]) -> None:
@@ -373,6 +513,13 @@ class CommunityDatasets(DatasetService):
         await cancel_all(self._copying.values())
 
     async def _delete(self, dataset: OpenDataset) -> None:
+        community, status = self._policy(), self._statuses.get(dataset.dataset_id)
+        if status is not None and status.was_listed and not community.serves_strangers:
+            # Releases may have learned it, so its author can still withdraw it.
+            entry = entry_for(dataset, status)
+            entry.was_deleted = True
+            if self._swarm.keypair.peer_id in community.trusted:
+                self._withdrawals.merge(community, [entry])
         await super()._delete(dataset)
         if dataset.dataset_id in self._statuses:
             await self._forget(dataset.dataset_id)
@@ -388,7 +535,7 @@ class CommunityDatasets(DatasetService):
 
     async def _announce(self, dataset: OpenDataset) -> None:
         """Leaves out what no governor has asked for, so that members cannot flood the DHT."""
-        name, community = dataset.dataset_id, self._swarm.policy()
+        name, community = dataset.dataset_id, self._policy()
         if community.serves_strangers:
             await super()._announce(dataset)
         elif name not in self._announced and (
@@ -398,7 +545,8 @@ class CommunityDatasets(DatasetService):
             await super()._announce(dataset)
 
     def _sealed(self) -> bytes:
-        return _FORMAT.seal(data_pb2.DatasetStatuses(statuses=self._statuses.values()))
+        statuses, withdrawals = self._statuses.values(), self._withdrawals
+        return _FORMAT.seal(data_pb2.DatasetStatuses(statuses=statuses, withdrawals=withdrawals))
 
     async def _save(self) -> None:
         async with self._saving:
@@ -409,7 +557,7 @@ class CommunityDatasets(DatasetService):
     # Maintenance
 
     async def _maintain(self) -> None:
-        community = self._swarm.policy()
+        community = self._policy()
         if community.serves_strangers:
             return await super()._maintain()
         if community.awaits_charter:
@@ -457,7 +605,9 @@ class CommunityDatasets(DatasetService):
     async def _synchronize(self, community: Community) -> None:
         """Applies the other trusted nodes' tombstones, and copies the datasets that this lacks."""
         known = [name for name in self._kept if self._holds(name)]
-        replies = await self._ask_trusted(community, data_pb2.ListDatasetsRequest(known=known))
+        replies = await self._ask_trusted(community, self._with_withdrawals(known=known))
+        await self._record(community, (each for it in replies.values() for each in it.withdrawals))
+        community = replace(community, replaced=self._withdrawals.replaced)
         for drop in (drop for reply in replies.values() for drop in reply.dropped):
             try:
                 await self._give_up(drop)
@@ -490,7 +640,9 @@ class CommunityDatasets(DatasetService):
         """Offers the datasets to the trusted nodes, and deletes those that most of them hold."""
         if not (names := [name for name in self._statuses if name in self._kept]):
             return
-        replies = await self._ask_trusted(community, data_pb2.ListDatasetsRequest(known=names))
+        replies = await self._ask_trusted(community, self._with_withdrawals(known=names))
+        await self._record(community, (each for it in replies.values() for each in it.withdrawals))
+        community = replace(community, replaced=self._withdrawals.replaced)
         held = {peer: {each.dataset_id for each in replies[peer].statuses} for peer in replies}
         dropped = {open_drop(drop)[0] for reply in replies.values() for drop in reply.dropped}
         for name in names:
@@ -513,10 +665,9 @@ def _is_governor(community: Community, caller: Caller) -> bool:
     return any(peer in community.governors for peer in caller.peer_ids)
 
 
-def _load(file: Path | None) -> dict[str, DatasetStatus]:
+def _load(file: Path | None) -> data_pb2.DatasetStatuses:
     try:
-        saved = _FORMAT.read(file) or data_pb2.DatasetStatuses()
+        return _FORMAT.read(file) or data_pb2.DatasetStatuses()
     except LocalError as error:
         otherwise = f"cannot use {file}: {error}; delete it, and other trusted nodes restore it"
         raise unusable(file, error, otherwise) from None
-    return {status.dataset_id: status for status in saved.statuses}

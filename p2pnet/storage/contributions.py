@@ -32,6 +32,7 @@ def new_status(
         owner=peer_id_of(dataset.about.owner),
         size_bytes=dataset.about.size_bytes,
         ip_group=ip_group,
+        remainder_of=dataset.about.records.remainder_of,
     )
     is_jobs_copy = not dataset.about.name and community.is_by_governor(dataset)
     if is_jobs_copy and dataset.about.has_more_sources:
@@ -54,6 +55,21 @@ def review(community: Community, status: DatasetStatus, dataset: OpenDataset, no
     elif not status.expires_at_ms:
         own = dataset.about.expires_at_ms
         status.expires_at_ms = own if now_ms < own < now_ms + PENDING_MS else now_ms + PENDING_MS
+
+
+def inherit(remainder: DatasetStatus, whole: DatasetStatus) -> None:
+    """Gives a remainder the terms of the dataset that it stands for."""
+    remainder.was_listed |= whole.was_listed
+    remainder.proposed_until_ms = whole.proposed_until_ms
+    remainder.expires_at_ms = whole.expires_at_ms or remainder.expires_at_ms
+
+
+def is_only_remainder(
+    new: DatasetStatus, whole: DatasetStatus, others: Iterable[DatasetStatus]
+) -> bool:
+    """Whether a dataset is about to take the place of a larger one, so that no limit applies."""
+    is_only = all(each.remainder_of != whole.dataset_id for each in others)
+    return is_only and new.size_bytes <= whole.size_bytes
 
 
 def deleted_at_ms(status: DatasetStatus) -> int:
@@ -143,7 +159,7 @@ def why_not_dropped(community: Community, status: DatasetStatus, signer: str, no
     if status.dataset_id in community.mix:
         return (
             f"it is in the training mix of {community.name}: a governor must first `p2pnet propose "
-            f"--remove-data {status.dataset_id}`"
+            f"--remove-data {status.dataset_id}`, unless its author wants `p2pnet data withdraw`"
         )
     if signer in community.trusted:  # it has deleted a copy together with its source
         return ""
@@ -153,5 +169,5 @@ def why_not_dropped(community: Community, status: DatasetStatus, signer: str, no
     if signer != status.owner or status.by_governor:
         return "only a governor, or the member who contributed it, can delete a dataset"
     if now_ms < status.proposed_until_ms:
-        return "a governor has proposed it for the training mix: ask one to delete it"
+        return "a governor has proposed it for the training mix: use `p2pnet data withdraw`"
     return ""

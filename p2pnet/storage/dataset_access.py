@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
@@ -29,6 +29,7 @@ from p2pnet.net.rpc.methods import Caller
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.keyspace import network_key
 from p2pnet.records.manifest import check_network_id
+from p2pnet.records.policy import Policy
 from p2pnet.records.readers import may_read_dataset, reads_everything, who_reads_dataset
 from p2pnet.storage.blob_access import LEARNS_S, QUICK_LOOKUP_S, READ_RIGHTS_S
 from p2pnet.storage.community_networks import CommunityNetworks
@@ -45,12 +46,17 @@ class DatasetAccess:
 
     Args:
         held: those datasets, by id.
+        policy: returns the node's, with a community's withdrawals.
     """
 
     def __init__(
-        self, swarm: Peers, held: Mapping[str, OpenDataset], networks: CommunityNetworks
+        self,
+        swarm: Peers,
+        held: Mapping[str, OpenDataset],
+        networks: CommunityNetworks,
+        policy: Callable[[], Policy],
     ) -> None:
-        self._swarm, self._held, self._networks = swarm, held, networks
+        self._swarm, self._held, self._networks, self._policy = swarm, held, networks, policy
         self._new_holders: dict[tuple[str, str], float] = {}  # by dataset and peer: until when
         self._logs = LogCache(swarm)
 
@@ -61,7 +67,7 @@ class DatasetAccess:
 
     async def check(self, request: BlobGetRequest, caller: Caller) -> None:
         """Raises RefusedError unless the caller may fetch a shard."""
-        dataset, policy = self._held.get(request.dataset_id), self._swarm.policy()
+        dataset, policy = self._held.get(request.dataset_id), self._policy()
         if reads_everything(policy, caller.peer_ids):
             return  # also under a new id, as when a governor signs a colleague's dataset again
         if dataset is None or request.digest not in dataset.about.shards:
@@ -115,7 +121,7 @@ class DatasetAccess:
             return False
         if name not in datasets_of(job.begin):
             return False
-        if not may_read_dataset(self._swarm.policy(), dataset, (job.signer,)):
+        if not may_read_dataset(self._policy(), dataset, (job.signer,)):
             return False  # a job cannot give its machines more than its submitter has
         if log.orchestrator in caller.peer_ids:  # it feeds and validates the job
             return True

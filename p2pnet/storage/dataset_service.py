@@ -36,6 +36,7 @@ from p2pnet.hops.refusals import (
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.datasets import PART_BYTES_MAX, OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
+from p2pnet.records.policy import Policy
 from p2pnet.records.record import DATASET, OwnRecords
 from p2pnet.storage.background_fetch import BackgroundFetcher
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX, BlobService
@@ -101,7 +102,7 @@ class DatasetService:
         )
         for file in finished_files(directory):
             self._recall(file.name, file.read_bytes)
-        self._access = DatasetAccess(swarm, self._kept, blobs.networks)
+        self._access = DatasetAccess(swarm, self._kept, blobs.networks, self._policy)
         blobs.shards.check_reader = self._access.check
 
     def _recall(self, name: str, read: Callable[[], bytes]) -> None:
@@ -139,6 +140,9 @@ class DatasetService:
     def held(self) -> list[str]:
         """The ids of the datasets that this node holds, or is fetching."""
         return [*self._kept, *self._busy]
+
+    def _policy(self) -> Policy:
+        return self._swarm.policy()
 
     def _holds(self, name: str) -> bool:
         return name in self._kept and name not in self._suspect

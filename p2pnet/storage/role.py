@@ -29,7 +29,7 @@ class StorageRole(Role):
             enabled=not config.client and config.memory_bytes != 0,
             state_url=config.state_url,
         )
-        self._cache = VolunteerCache(swarm, self.blobs, self._datasets.held)
+        self._cache = VolunteerCache(swarm, self.blobs, self._datasets.held, directory / "replies")
 
     def services(self) -> Services:
         return self.blobs.services() | self._datasets.services()

@@ -6,6 +6,7 @@ from which the next job probably starts. A node may have been a host or a truste
 nothing is deleted until a trusted node has shown that it does not rely on this copy.
 
 The shards of a dataset that was dropped are deleted as soon as a trusted node shows its tombstone.
+After a withdrawal, any node deletes the replies that its user's comparisons have cached.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import TaskSet
@@ -22,7 +24,9 @@ from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.records.datasets import open_drop
 from p2pnet.records.keyspace import dataset_key
+from p2pnet.records.withdrawals import replacements
 from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.cached_replies import clear_replies
 from p2pnet.storage.referenced_states import needed_states
 from p2pnet.v1.data_pb2 import ListDatasetsRequest
 from p2pnet.v1.records_pb2 import Release
@@ -40,12 +44,17 @@ class VolunteerCache:
 
     Args:
         held: returns the datasets of which this node is a holder.
+        replies: the folder of the user's cached replies.
     """
 
     def __init__(
-        self, swarm: Peers, blobs: BlobService, held: Callable[[], Collection[str]] = tuple
+        self,
+        swarm: Peers,
+        blobs: BlobService,
+        held: Callable[[], Collection[str]] = tuple,
+        replies: Path | None = None,
     ) -> None:
-        self._swarm, self._blobs, self._held = swarm, blobs, held
+        self._swarm, self._blobs, self._held, self._replies = swarm, blobs, held, replies
         self._ask_at: dict[str, float] = {}  # by network or dataset
         self._tasks = TaskSet("the volunteer's cache")
 
@@ -76,15 +85,21 @@ class VolunteerCache:
         community, swarm = self._swarm.policy(), self._swarm
         if community.serves_strangers:
             return
-        cached = sorted(self._blobs.local.last_uses().keys() - {*self._held(), *community.mix})
-        if not cached:
+        cached = sorted(self._blobs.local.last_uses().keys() - {*self._held()})
+        folder = self._replies if self._replies and self._replies.is_dir() else None
+        if not (cached or folder):
             return
         alive = {member.peer_id for member in swarm.members() if member.alive}
         online = [peer for peer in community.trusted if peer in alive]
         # Without a name, each reply would also describe all datasets.
-        request = ListDatasetsRequest(name=cached[0], known=cached)
+        request = ListDatasetsRequest(name=community.community_id, known=cached)
         replies = await call_each(swarm, online, request, SLOW_LOOKUP_S)
         dropped = {open_drop(drop)[0] for reply in replies.values() for drop in reply.dropped}
+        entries = (each for reply in replies.values() for each in reply.withdrawals)
+        dropped = (dropped - community.mix.keys()) | replacements(entries).keys()
+        last_ms = max((reply.last_withdrawal_ms for reply in replies.values()), default=0)
+        if folder is not None:
+            await asyncio.to_thread(clear_replies, folder, last_ms)
         for dataset_id in sorted(dropped.intersection(cached)):
             logger.info("deleting the shards of dataset %s, which was dropped", dataset_id)
             await self._blobs.discard(dataset_id)

@@ -92,6 +92,7 @@ API |= {
     "DELETE /examples/{id}": Row(TOKEN, id="example"),
     "GET /contribution": Row(TOKEN, (COMMUNITY,)),
     "POST /contribution": Row(TOKEN, body={"reviewed": []}),
+    "POST /withdrawal": Row(TOKEN, body={"examples": None}),
 }
 BAN = {"values": {"machine": MACHINE}}
 DASHBOARD = PAGE | under("/chat", API)

@@ -110,6 +110,7 @@ NOT_RUN = (
     "chat smol",
     "merge smol-adapter --name smol2",
     "data preview smol chats.jsonl",
+    "data withdraw club --examples 2,5",
     "demo",
     "gateway hivemind",
     "community create club",

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from charter_club import User
 from community_club import founded
+from data_contributions import example
 from invited_machines import ban, claim, invite
 from job_swarm import data, ended
 from memory_wire import keypair_of
@@ -48,7 +49,9 @@ async def test_nothing_is_lost(
         release = (await ann.propose(release="latest"))["changes"]["release"]["would_be"]
         for user, name in ((ann, "facts"), (ann, "held-out"), (cleo, "offered")):
             await user.register_data(name, data())
-        await ann.propose(add_data="facts")
+        await cleo.register_data("faq", [example("a", "yes"), example("b", "no")])
+        await ann.propose(add_data=["facts", "faq"])
+        (withdrawn,) = (await cleo.withdraw_data("faq", examples=[0]))["datasets"]
         await club.network.begin_job(data(), batch_size=10)
         second = await ann.submit(SMALL | {"name": "second"})
         await second.begin_job(data(), batch_size=10, after="small")
@@ -85,6 +88,7 @@ async def test_nothing_is_lost(
             "BANNED",
         ]
         assert await cleo.verify_release() == release
+        assert f"mem://{withdrawn['remainder']}" in await governor.training_mix()
         await check_queued(second := await governor.network("second"))
         for name in ("facts", "held-out", "offered"):
             [status] = (await swarm.ask(holder, ListDatasetsRequest(name=name))).statuses

@@ -72,8 +72,7 @@ async def test_an_excerpt_keeps_dates_the_licence_and_one_of_two_duplicates(tmp_
         await club.eve.register_data("faq2", [B, C, A, A])
         await club.propose(add_data="faq2", remove_data=listed)
         assert await trained(club) == ["ca"]
-        (copy,) = (await club.eve.drop_data("faq2"))["copies"]
-        assert not copy["dropped"], "its author is told what stays"
+        assert len((await club.eve.drop_data("faq2"))["datasets"]) == 2, "its excerpt goes too"
 
 
 @in_virtual_time

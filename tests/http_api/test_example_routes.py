@@ -56,7 +56,8 @@ def uploaded(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     ) -> Any:
         assert dates.keys() == examples.keys()
         sent.extend(examples.values())
-        return {"name": "chat-1", "records": len(examples), "examples": list(examples)}
+        row = {"name": "chat-1", "records": len(examples), "examples": list(examples)}
+        return row | {"withdrawn": {"datasets": []}}
 
     async def no_contribution(session: object, owner: object) -> None:
         return None

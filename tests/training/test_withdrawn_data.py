@@ -12,8 +12,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 
 from p2pnet.client import datasets
-from p2pnet.community.dataset_withdrawal import withdraw
-from p2pnet.errors import UsageError
+from p2pnet.community import dataset_withdrawal
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.storage.dataset_service import UPKEEP_S
 from p2pnet.storage.volunteer_cache import EVICT_EVERY_S, VolunteerCache
@@ -29,7 +28,7 @@ async def register(swarm: MemorySwarm, user: str, name: str, source: str = "") -
 
 async def drop(swarm: MemorySwarm, user: str, name: str) -> dict[str, bool]:
     """Returns whether each copy was dropped too."""
-    row = await withdraw(User(swarm, user).session, keypair_of(user), name)
+    row = await dataset_withdrawal.drop(User(swarm, user).session, keypair_of(user), name)
     return {copy["dataset_id"]: copy["dropped"] for copy in row["copies"]}
 
 
@@ -49,14 +48,11 @@ async def test_a_jobs_copy_goes_with_its_source(tmp_path: Path, given: list[str]
         anns = await register(swarm, "ann", "anns")
         set_mix(swarm, anns, await register(swarm, "bob", "bobs"))
         network = await submitted(swarm, hosts_min=1)
-        await network.begin_job(given)
-        set_mix(swarm, anns)
-        with pytest.raises(UsageError, match="`p2pnet stop small`"):
-            await drop(swarm, "bob", "bobs")
+        await network.begin_job(given, epochs=10**6)
         assert len(await stored(swarm)) == 3
-        await network.stop_job()
         assert [*(await drop(swarm, "bob", "bobs")).values()] == [True]
         assert await stored(swarm) == {anns.dataset_id}
+        assert (await network.job())["state"] == "stopped"
 
 
 async def test_volunteers_and_absent_trusted_nodes_delete_copies(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from p2pnet.client import datasets
 from p2pnet.client.connection import online_trusted
 from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.session import Session
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.community.charters import open_proposals
 from p2pnet.community.charters.charter_actions import Governed
 from p2pnet.community.charters.left_out import Without, are_versions, leave_out, split_without
@@ -75,10 +76,12 @@ async def mix_changes(
     joined = await session.community()
     if joined is None or joined.community_id != community.community_id:
         raise UsageError(f"the datasets of {community.name} are found on its members: join it")
+    community = await with_withdrawals(session, community)
     mix = await _accumulated_mix(session, governor, state, community, lapse_ms)
     proposed: dict[str, float] = {}  # also in proposals that do not accumulate
     for each in open_proposals.signed_by(state, governor.public_key, wall_ms()):
         proposed |= open_proposals.proposed_mix_changes(state, each)
+    proposed = community.without_withdrawn(proposed)
     listed = community.mix | proposed
     named = [await _listed_id(session, community, listed, name) for name in remove]
     for name in named:
@@ -107,13 +110,15 @@ async def mix_changes(
                 )  # fmt: skip
         mix[dataset.dataset_id] = weight or inherited
         named.append(dataset.dataset_id)
-    changes = open_proposals.mix_changes(community.mix, mix)
-    if earlier := changes.keys() - named:
+    if earlier := open_proposals.mix_changes(community.mix, mix).keys() - named:
         logger.warning(
             "this proposal includes %s of the mix that you have already signed",
             counted(len(earlier), "change"),
         )
-    return MixRequest(changes, {name: mix.get(name, 0.0) for name in named})
+    wanted = {name: mix.get(name, 0.0) for name in named}
+    wanted |= {whole: wanted[rest] for whole, rest in community.replaced.items() if rest in wanted}
+    # Since the changes are relative to the charter, they also take out what was withdrawn.
+    return MixRequest(open_proposals.mix_changes(community.signed_mix, mix), wanted)
 
 
 async def _warn_of_running_jobs(session: Session, community: Community) -> None:
@@ -136,7 +141,9 @@ async def _accumulated_mix(
     earlier = open_proposals.accumulating(state, governor.public_key, wall_ms())
     if earlier is None:
         return community.mix
-    changes = open_proposals.proposed_mix_changes(state, earlier)
+    signed = open_proposals.proposed_mix_changes(state, earlier)
+    proposed = community.without_withdrawn(open_proposals.changed_mix(community.signed_mix, signed))
+    changes = open_proposals.mix_changes(community.mix, proposed)
     held, statuses = await datasets.held_by_trusted(session, community)
     if statuses is None:
         raise datasets.no_trusted_error(community)

@@ -12,6 +12,7 @@ from p2pnet.client.log_reading import history_of
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import publish
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.community.charters.charters import find_charter
 from p2pnet.community.membership import communities, invitations
 from p2pnet.community.migration import succession
@@ -57,7 +58,7 @@ async def fork(
     labels = await names.find(session, trained, graph)
     inherited = succession.inheritance(await history_of(session, trained), graph, step, wall_ms())
     inherited.ClearField("verdicts")  # they are the judgement of other trusted nodes
-    mix, terms = original.mix, original.terms
+    mix, terms = (await with_withdrawals(session, original)).mix, original.terms
     access = original.access.shown()
     invitation = await communities.create(
         session, founder, name, check=terms.check, verifiers=terms.verifiers, private=False,

@@ -1,4 +1,4 @@
-"""Copies a community's seats, bans and members' datasets from its former trusted nodes.
+"""Copies a community's seats, bans, withdrawals and members' data from its former trusted nodes.
 
 The charter names none of these, so only a former node can say what there is. Its word counts until
 a governor has finished the move, which the trusted nodes record in their table of seats.
@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from itertools import product
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import peer_id_of, short
+from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import Session
 from p2pnet.community.membership.seat_table import ask_trusted, tell_trusted
 from p2pnet.errors import RemoteError
 from p2pnet.records.community import Community
 from p2pnet.records.community_history import CommunityHistory
 from p2pnet.records.seats import Seats
+from p2pnet.v1.data_pb2 import DropDatasetRequest
 from p2pnet.v1.invitations_pb2 import ClaimSeatReply, InvitationsRequest
 
 logger = logging.getLogger(__name__)
+
+COPY_WITHDRAWALS_S = 60.0
 
 
 async def warn_before_handover(
@@ -58,6 +63,24 @@ class Handover:
         self._online = online
         self._trusted = [peer for peer in online if peer in community.trusted]
 
+    async def copy_withdrawals(self) -> list[str]:
+        """Like `copy`. It comes before any dataset is copied, so that none of these returns."""
+        if not self._community.generation:
+            return []
+        try:
+            since = (await self._ask(InvitationsRequest())).generation
+            for generation, nodes in self._history.trusted_by_generation().items():
+                if since <= generation < self._community.generation:
+                    sources = self._reliable([peer for peer in nodes if peer in self._online])
+                    for source, peer in product(sources, self._trusted):
+                        request = DropDatasetRequest(copy_from=source)
+                        raise_refusal(
+                            await self._session.call(peer, request, timeout_s=COPY_WITHDRAWALS_S)
+                        )
+        except RemoteError as error:
+            return [f"the list of withdrawn data ({error})"]
+        return []
+
     async def copy(self, reached: int) -> list[str]:
         """Copies from each generation since the last finished move; describes what is missing.
 
@@ -93,9 +116,12 @@ class Handover:
     async def _ask(self, request: InvitationsRequest) -> Seats:
         return (await ask_trusted(self._session, self._community, request)).seats
 
+    def _reliable(self, nodes: Sequence[str]) -> Sequence[str]:
+        """A removed node could have changed its tables since, so it counts only if none remains."""
+        return [peer for peer in nodes if peer in self._trusted] or nodes
+
     async def _copy_seats(self, nodes: Sequence[str]) -> Seats:
-        """A removed node could have changed its table since, so it counts only if none remains."""
-        for peer in [peer for peer in nodes if peer in self._trusted] or nodes:
+        for peer in self._reliable(nodes):
             await self._ask(InvitationsRequest(copy_from=peer))
         return await self._ask(InvitationsRequest())
 

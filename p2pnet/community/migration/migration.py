@@ -23,6 +23,7 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.datasets import ask_to_copy, held_by
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import LazyState, held_state
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.community.membership import communities
 from p2pnet.community.migration import succession
 from p2pnet.community.migration.closed_logs import copy_closed_logs
@@ -89,6 +90,9 @@ async def migrate(
     sources = await ever_trusted(session, history)
     missing: list[str] = []
     logs = await read_logs(session, community, sources, missing.append)
+    missing += await Handover(session, community, history, sources).copy_withdrawals()
+    with suppress(UnreachableError):  # everything else is then missing too
+        community = await with_withdrawals(session, community)
     move = _Migration(session, governor, community, history, sources, logs)
     handover = Handover(session, community, history, sources)
     missing += await move.datasets()
@@ -173,7 +177,8 @@ class _Migration:
             return failures
         held = await held_by(session, self.trusted)
         required = succession.required_datasets(community, networks)
-        return [what for dataset_id, what in required.items() if dataset_id not in held]
+        known = held.keys() | community.replaced.keys()
+        return [what for dataset_id, what in required.items() if dataset_id not in known]
 
     async def network(self, move: Succession) -> dict[str, Any]:
         """Submits a network's successor unless it exists, and completes its setup."""

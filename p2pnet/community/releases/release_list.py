@@ -25,12 +25,12 @@ from p2pnet.log.history import History
 from p2pnet.log.jobs import descriptors_of
 from p2pnet.log.scores import jobs_before, known_entries, reward_job
 from p2pnet.records.charter import is_release
-from p2pnet.records.dataset_sources import has_source
-from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
+from p2pnet.records.withdrawals import may_contain
 from p2pnet.training.data.training_data import MEM_SCHEME
 from p2pnet.training.jobs import with_reward
+from p2pnet.v1.data_pb2 import Withdrawal
 from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.v1.records_pb2 import Dataset, Release
 
@@ -59,7 +59,7 @@ async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any
     return rows
 
 
-async def trained_on(session: Session, charter_id: str, data: Sequence[OpenDataset]) -> list[int]:
+async def trained_on(session: Session, charter_id: str, data: Sequence[Withdrawal]) -> list[int]:
     """Returns the numbers of the releases whose jobs read any of these datasets, or their copies.
 
     Raises like `list_releases`.
@@ -75,13 +75,8 @@ async def trained_on(session: Session, charter_id: str, data: Sequence[OpenDatas
     return numbers
 
 
-def _may_have_read(job: JobBegin, dataset: OpenDataset) -> bool:
-    """A job with more sources than its log names may have read any dataset that existed then."""
-    if job.dataset == dataset.dataset_id:
-        return True
-    about = descriptors_of(job).get(job.dataset, Dataset())
-    existed = dataset.about.created_at_ms <= about.created_at_ms
-    return has_source(about, dataset) or (existed and about.has_more_sources)
+def _may_have_read(job: JobBegin, withdrawn: Withdrawal) -> bool:
+    return may_contain(job.dataset, descriptors_of(job).get(job.dataset, Dataset()), withdrawn)
 
 
 async def read_logs(session: Session, releases: Sequence[Release]) -> list[History]:

@@ -1,5 +1,5 @@
-// Lets the node's owner review saved examples and guests' suggestions, and contribute the examples
-// (examples.py). No text is ever parsed as HTML.
+// Lets the node's owner review saved examples and guests' suggestions, and contribute or withdraw
+// the examples (examples.py). No text is ever parsed as HTML.
 
 import {askAsOwner} from "./access.js";
 import {$, box, button, element, setStatus} from "./common.js";
@@ -59,12 +59,10 @@ function drawExamples() {
   $("dismiss-all").hidden = suggestions.length < 2;
   $("contribute").hidden = !canContribute;
   $("contribute").textContent = `Contribute ${examplesCount(count)}`;
-  let notice = "";
-  if (canContribute) {
-    notice = contribution.readers + (contribution.last ? " They replace your earlier contribution." : "");
-  } else if (contribution?.last && !count) {
-    notice = `To withdraw your contribution too, run: p2pnet data drop ${contribution.last.name}`;
-  }
+  $("withdraw-all").hidden = !contribution?.last;
+  const replaced = contribution?.last ? " They replace your earlier contribution, and what you have deleted or changed since is withdrawn." : "";
+  let notice = canContribute ? contribution.readers + replaced : "";
+  if (contribution?.last && !count) notice = "The examples that you have contributed are still shared, until you withdraw them.";
   $("readers").textContent = notice;
 }
 
@@ -74,7 +72,8 @@ function exampleCard({id, prompt, completion, chosen, rejected}, isContributed) 
   const replies = completion ? [turn("Reply", completion[0])] : [turn("Better", chosen[0]), turn("Worse", rejected[0])];
   return box("card",
     ...prompt.map(message => turn(roles[message.role] ?? message.role, message)), ...replies,
-    box("row", button("Delete", () => deleteExample(id)), box("hint", isContributed ? "Contributed" : "")));
+    box("row", isContributed && contribution.last.community ? button("Withdraw and delete", () => withdraw(id)) : button("Delete", () => deleteExample(id)),
+      box("hint", isContributed ? "Contributed" : "")));
 }
 
 function suggestionCard(suggestion) {
@@ -119,12 +118,27 @@ async function contribute() {
     const last = await askAsOwner("POST", "contribution", {reviewed: shownExamples.map(({id}) => id)});
     if (contribution) contribution.last = last;
     drawExamples();
-    setStatus($("outcome"), contributionText(last));
+    setStatus($("outcome"), [contributionText(last), ...last.withdrawn].join(" "));
   } catch (error) {
     await loadExamples();
     setStatus($("outcome"), `That failed: ${error.message}.`, true);
   }
   $("contribute").disabled = false;
+}
+
+/** Takes one example back, or else all of them, which then stay on this machine. */
+async function withdraw(id) {
+  if (!confirm(`Withdraw ${id ? "this example" : "all the examples that you have contributed"}? Every machine deletes its copy.`)) return;
+  setStatus($("outcome"), "Withdrawing…");
+  try {
+    const {withdrawn} = await askAsOwner("POST", "withdrawal", {examples: id ? [id] : null});
+    if (id) await askAsOwner("DELETE", `examples/${id}`);
+    await loadExamples();
+    setStatus($("outcome"), withdrawn.join(" ") || "Withdrawn.");
+    $("review-lists").focus();
+  } catch (error) {
+    setStatus($("outcome"), `That failed: ${error.message}.`, true);
+  }
 }
 
 export function startExamples() {
@@ -136,4 +150,5 @@ export function startExamples() {
     if (confirm(`Delete these ${suggestions.length} suggestions?`)) decide("DELETE", suggestions);
   };
   $("contribute").onclick = contribute;
+  $("withdraw-all").onclick = () => withdraw();
 }

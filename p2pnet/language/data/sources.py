@@ -36,7 +36,7 @@ from p2pnet.data.column_selection import ColumnsError
 from p2pnet.data.downloads import URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import normalize_name, quoted
-from p2pnet.data.record_files import COMPRESSED, LINE, RECORD_CHARS_MAX, ROW, plain_suffix
+from p2pnet.data.record_files import COMPRESSED, LINE, ROW, plain_suffix
 from p2pnet.data.references import Reference, files_of, is_pattern, public_source
 from p2pnet.data.sheets import SHEETS
 from p2pnet.data.table_rows import Table, column_key, with_class_names
@@ -62,6 +62,7 @@ from p2pnet.language.data.unread_keys import without_unread
 from p2pnet.net.object_store import path_of
 from p2pnet.records import earlier_formats
 from p2pnet.records.datasets import RECORD_ROW_BYTES, OpenDataset
+from p2pnet.records.record_lines import lines_without, split_lines
 from p2pnet.v1.records_pb2 import Dataset, Records
 
 log = logging.getLogger(__name__)
@@ -133,9 +134,7 @@ class RecordSource(ABC):
                 if len(left_out) < KEYS_MAX:
                     left_out |= dict.fromkeys(unread)
                 count += 1
-            file.write(b"\n" * (-file.tell() % RECORD_ROW_BYTES))
-            file.flush()
-            x = np.memmap(file, np.uint8, "r").reshape(-1, RECORD_ROW_BYTES)
+            samples = _samples_in(file)
         if left_out:
             log.warning(
                 "%s: peers do not get the columns that are not read: %s",
@@ -143,7 +142,15 @@ class RecordSource(ABC):
             )  # fmt: skip
         facts = Dataset(records=Records(count=count))
         facts.sources.add(reference=public_source(self.name))
-        return Samples(x, np.zeros(len(x), np.uint8)), facts
+        return samples, facts
+
+
+def _samples_in(file: IO[bytes]) -> Samples:
+    """Pads the lines that were written to a temporary file, and maps them."""
+    file.write(b"\n" * (-file.tell() % RECORD_ROW_BYTES))
+    file.flush()
+    x = np.memmap(file, np.uint8, "r").reshape(-1, RECORD_ROW_BYTES)
+    return Samples(x, np.zeros(len(x), np.uint8))
 
 
 def _origin_json(row: Row) -> dict[str, Any]:
@@ -400,7 +407,7 @@ class StoredRecords(RecordSource):
     def _all_rows(self) -> Iterator[Row]:
         file, unit, date, saved = self.name, LINE, None, None
         try:
-            for line in filter(None, self._lines()):
+            for line in self._lines():
                 if line.startswith(b"{"):
                     origin = json.loads(line)
                     file = printable(str(origin["file"])[:255])
@@ -413,14 +420,24 @@ class StoredRecords(RecordSource):
         except (ValueError, KeyError, RecursionError):
             raise ForgedError(f"the dataset {self.name} is damaged") from None
 
+    def without(self, numbers: Collection[int]) -> tuple[Samples, int]:
+        """The stored form of the other records, unchanged, and their number; 0 if none is left."""
+        if not (count := sum(1 for _ in self._all_rows()) - len(numbers)):
+            return Samples(self._bytes[:0], self._bytes[:0]), 0
+        with (
+            file_errors(f"there is no space for {self.name}"),
+            tempfile.TemporaryFile(prefix="p2pnet-data-") as file,
+        ):
+            file.writelines(line + b"\n" for line in lines_without(self._lines(), numbers))
+            return _samples_in(file), count
+
     def _lines(self) -> Iterator[bytes]:
-        rest, step = b"", 1 << 20
-        for start in range(0, len(self._bytes), step):
-            self.share_read = start / len(self._bytes)
-            *lines, rest = (rest + self._bytes[start : start + step].tobytes()).split(b"\n")
-            if len(rest) > 4 * RECORD_CHARS_MAX:
-                raise ValueError
-            yield from lines
+        def chunks(step: int = 1 << 20) -> Iterator[bytes]:
+            for start in range(0, len(self._bytes), step):
+                self.share_read = start / len(self._bytes)
+                yield self._bytes[start : start + step].tobytes()
+
+        return split_lines(chunks())
 
 
 async def fetch_records(

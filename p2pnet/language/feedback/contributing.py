@@ -1,7 +1,7 @@
 """Contributes a user's saved examples as a dataset.
 
 A contribution has all of the user's examples, and replaces the previous one. So a member takes one
-place in the training mix however often it contributes, and can take an example back.
+place in the training mix however often it contributes. The examples that it lacks are withdrawn.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import json
 import logging
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.session import Session
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.data.stored_records import holds_chat_examples
 from p2pnet.errors import P2PNetError
 from p2pnet.inspection.dataset_listing import row_of
@@ -32,6 +33,7 @@ from p2pnet.language.data.sources import (
     fetch_records,
 )
 from p2pnet.language.feedback.saved_examples import Example, example_id, is_example_file
+from p2pnet.language.feedback.withdrawing import Withdrawer
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.excerpts import original_of
 from p2pnet.records.readers import readers_of_new_dataset
@@ -85,10 +87,26 @@ async def last_contribution(session: Session, owner: KeyPair) -> dict[str, Any] 
         lambda: [example_id(json.loads(row.text)) for row in source.rows()]
     )
     community = await session.community()
-    others = (held.keys() - {dataset.dataset_id}) & set(community.mix if community else ())
+    mix = (await with_withdrawals(session, community)).mix if community else {}
+    others = (held.keys() - {dataset.dataset_id}) & mix.keys()
     originals = {original_of(held[name][0], statuses).dataset_id for name in others}
     row = await row_of(session, dataset, holders)
     return row | {"examples": ids, "excerpt_in_mix": dataset.dataset_id in originals}
+
+
+async def take_back(
+    session: Session, owner: KeyPair, is_withdrawn: Callable[[str], bool] | None = None
+) -> dict[str, Any]:
+    """Withdraws contributed examples by their ids, by default all. Returns as a `Withdrawer`."""
+    if (community := await session.community()) is None:
+        return {"datasets": [], "jobs": []}
+    withdrawer = await Withdrawer.open(session, owner, community)
+    own = [each for each in withdrawer.of_author(owner.peer_id) if each.are_chat_examples]
+    if is_withdrawn is None:
+        await withdrawer.whole(own)
+    else:
+        await withdrawer.examples(own, lambda row: is_withdrawn(example_id(json.loads(row.text))))
+    return withdrawer.to_json()
 
 
 async def contribute(
@@ -97,16 +115,20 @@ async def contribute(
     examples: Mapping[str, Example],
     dates: Mapping[str, datetime] = {},
 ) -> dict[str, Any]:
-    """Registers examples. Returns as `last_contribution`, and raises as `datasets.register`.
+    """Registers examples, and withdraws all other ones. Raises as `datasets.register`.
+
+    Returns as `last_contribution`, with the result of `take_back` as `withdrawn`. Without examples,
+    it has only those two keys.
 
     Args:
         dates: when they were saved, so that the newest of several members' corrections can win.
     """
+    withdrawn = await take_back(
+        session, owner, (lambda name: name not in examples) if examples else None
+    )
+    row = {"examples": list(examples), "withdrawn": withdrawn}
     held, statuses = await with_timeout(stored_datasets(session))
-    (x, y, _), facts = await asyncio.to_thread(_ChatRecords(examples, dates).stored)
-    facts.records.are_chat_examples = True
-    name = f"chat-{datetime.fromtimestamp(wall_ms() / 1000, UTC):%Y-%m-%d}-{secrets.token_hex(3)}"
-    dataset = await datasets.register(session, owner, name, x, y, facts)
+    dataset = await _register(session, owner, examples, dates) if examples else None
     for earlier in _contributions(held, owner):
         # Dropping one that was in the mix would delete jobs' data too, so it is left to expire.
         status = statuses.get(earlier.dataset_id)
@@ -116,8 +138,18 @@ async def contribute(
             await with_timeout(datasets.drop(session, owner, earlier.dataset_id))
         except P2PNetError as error:
             logger.warning("your earlier contribution %s stays: %s", earlier.about.name, error)
-    row = await row_of(session, dataset, await datasets.holders_of(session, dataset))
-    return row | {"examples": list(examples)}
+    if dataset is None:
+        return row
+    return await row_of(session, dataset, await datasets.holders_of(session, dataset)) | row
+
+
+async def _register(
+    session: Session, owner: KeyPair, examples: Mapping[str, Example], dates: Mapping[str, datetime]
+) -> OpenDataset:
+    (x, y, _), facts = await asyncio.to_thread(_ChatRecords(examples, dates).stored)
+    facts.records.are_chat_examples = True
+    name = f"chat-{datetime.fromtimestamp(wall_ms() / 1000, UTC):%Y-%m-%d}-{secrets.token_hex(3)}"
+    return await datasets.register(session, owner, name, x, y, facts)
 
 
 def _contributions(held: datasets.Held, owner: KeyPair) -> list[OpenDataset]:

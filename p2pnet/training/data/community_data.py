@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from p2pnet.base.keys import KeyPair, peer_id_of, short
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
+from p2pnet.client.withdrawals import with_withdrawals, withdrawal_table
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import reads_tokens
@@ -21,6 +23,8 @@ from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.excerpts import original_of
+from p2pnet.records.withdrawals import suspended_authors
 from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 
 logger = logging.getLogger(__name__)
@@ -35,8 +39,9 @@ async def mix_references(session: Session, action: str = "training on") -> list[
     """
     if not isinstance(community := await session.policy(), Community):
         raise UsageError("name the data to train on, since only a community has a training mix")
-    held, _ = await datasets.held_by_trusted(session, community)
-    if not (mix := community.mix):
+    table = await withdrawal_table(session, community)
+    held, statuses = await datasets.held_by_trusted(session, community)
+    if not (mix := replace(community, replaced=table.replaced).mix):
         raise UsageError(
             f"the training mix of {community.name} is empty: `p2pnet propose --add-data DATASET` "
             "adds to it, and a governor can name other data with --data"
@@ -46,6 +51,16 @@ async def mix_references(session: Session, action: str = "training on") -> list[
             f"no online trusted node has the dataset {missing[0]} of the training mix: wait for "
             f"one that has, or `p2pnet propose --remove-data {missing[0]}`"
         )
+    suspended = suspended_authors(table, community.release_id)
+    left_out = [
+        name for name in mix if original_of(held[name][0], statuses or {}).author in suspended
+    ]
+    for name in left_out if len(left_out) < len(mix) else ():
+        logger.warning(
+            "%s stays out until the next release, since withdrawals of its author's data have "
+            "deleted that of two jobs", held[name][0].about.name or name,
+        )  # fmt: skip
+        del mix[name]
     weights = {
         name: "" if weight == 1 else f"#weight={weight}".removesuffix(".0")
         for name, weight in mix.items()
@@ -63,6 +78,8 @@ async def check_sources(
     Mixing, slicing and tokenizing make a new dataset, which counts only if a governor registers it.
     """
     is_ready = False
+    if any(part.stored_name for part, _ in data.parts):
+        community = await with_withdrawals(session, community)
     for part, _ in data.parts:
         if part.stored_name is None:
             continue

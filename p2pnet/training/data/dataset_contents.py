@@ -10,6 +10,7 @@ import numpy as np
 
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.data.arrays import Samples
 from p2pnet.data.fitting import holds_text
 from p2pnet.data.references import rows_of
@@ -42,9 +43,11 @@ async def read_samples(session: Session, ref: str) -> dict[str, Any]:
         raise UsageError(
             f"{ref} selects none of its {total:,} {unit}s: choose another [START:STOP]"
         )
+    if not (policy := await session.policy()).serves_strangers and about.records.remainder_of:
+        policy = await with_withdrawals(session, policy)
     return {
         "dataset_id": dataset.dataset_id,
-        "pending": not (await session.policy()).accepts(dataset),
+        "pending": not policy.accepts(dataset),
         "unit": unit,
         "total": total,
         "shown": [

@@ -58,6 +58,7 @@ class OpenedData:
             own column names may supply.
         files: the file of each sample, for images.
         objective: see `read_for`.
+        stored_id: the id of its dataset on peers, once that has been looked up.
         originals: if later samples may be variants, how many first ones are as written; else 0.
 
     Args:
@@ -91,6 +92,7 @@ class OpenedData:
         self.files: tuple[str, ...] = ()
         self.objective = log_pb2.Objective()
         self.originals = 0
+        self.stored_id = ""
         self._title = self._given  # for messages
         self._held_out, self._may_be_on_hub = held_out, False
         self._raw: RecordSource | Mixture | ImageFolder | Corpus | None = None
@@ -293,6 +295,7 @@ class OpenedData:
         """Downloads the dataset, if the reference names stored conversations or documents."""
         if self.arrays is None and self._raw is None and self.unread is None:
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
+            self.stored_id = dataset.dataset_id
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
                 self._raw = await fetch_records(session, dataset, holders)

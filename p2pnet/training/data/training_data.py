@@ -12,6 +12,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
+from p2pnet.client.withdrawals import withdrawals
 from p2pnet.data import corpora
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus, TextInMemory
@@ -383,7 +384,17 @@ class TrainingData(OpenedData):
         """
         (x, y, names), facts = await self._to_store(session, owner, name, graph)
         facts.license, facts.is_from_page = license, is_from_page
-        return await datasets.register(session, owner, name, x, y, facts, names)
+        # By these ids, it is deleted when one of its sources is withdrawn.
+        stored = {part.stored_name: part.stored_id for part, _ in self.parts if part.stored_id}
+        for source in facts.sources:
+            source.dataset_id = source.dataset_id or stored.get(source.name, "")
+        dataset = await datasets.register(session, owner, name, x, y, facts, names)
+        if dataset.about.has_more_sources:  # so the trusted nodes could not check them all
+            for withdrawn in await withdrawals(session):
+                if withdrawn.dataset_id in stored.values():
+                    await datasets.drop(session, owner, dataset.dataset_id)
+                    raise UsageError(f"{withdrawn.name} has just been withdrawn: start again")
+        return dataset
 
     async def _to_store(
         self, session: Session, owner: KeyPair, name: str, graph: CompiledGraph | None

@@ -1,7 +1,7 @@
 """Keeps what a release has answered, so that the next comparison need not ask it again.
 
 Each release has a JSON file in the user's data directory. Requests are in it only as digests, since
-a community's examples can be withdrawn.
+a community's examples can be withdrawn. The node then deletes the files.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from p2pnet.base.source_code import installed_build
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.errors import ResourceError
+from p2pnet.storage.cached_replies import cleared_for_ms
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +35,7 @@ class ReplyCache:
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path
+        self._cleared_ms = 0 if path is None else cleared_for_ms(path.parent)
         self._results = {} if path is None else _read(path)
 
     @classmethod
@@ -53,8 +55,8 @@ class ReplyCache:
 
     def save(self) -> None:
         """Writes the file, and deletes the oldest others. A failure is only logged."""
-        if (path := self._path) is None:
-            return
+        if (path := self._path) is None or cleared_for_ms(path.parent) != self._cleared_ms:
+            return  # its replies may have what was withdrawn since
         content = {"results": self._results, "checksum": _digest(self._results)}
         try:
             write_private(path, json.dumps(content).encode())

@@ -48,7 +48,7 @@ def test_contribute_review_and_train(tmp_path: Path) -> None:
         assert swarm.cli("propose", *change, node=founder).rc == 0
         until(lambda: member.client.dataset("facts")["in_mix"], START_S, "the member knows it")
         assert "in the mix with weight 2" in swarm.cli("data", "list", node=member).out
-        assert "--remove-data" in swarm.cli("data", "drop", "facts", node=member).sentence()
+        assert "--remove-data" in swarm.cli("data", "drop", "facts", node=founder).sentence()
 
         trained = swarm.cli(*train, "--epochs", "1", "--validate", str(chats), node=founder)
         assert "training on the mix of club: facts#weight=2" in trained.err

@@ -1,0 +1,259 @@
+"""What an author withdraws leaves the mix at once and every disk soon, and nothing else does."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from copy import deepcopy
+from pathlib import Path
+
+import pytest
+from communities import amended
+from data_contributions import Members, community, contribute, example
+from job_swarm import data
+from small_network import SMALL
+
+from p2pnet import AsyncClient
+from p2pnet.client import datasets
+from p2pnet.client.withdrawals import withdrawals
+from p2pnet.community.dataset_withdrawal import report_lines
+from p2pnet.dashboard.community_poller import waiting_datasets
+from p2pnet.errors import NotFoundError, P2PNetError, UsageError
+from p2pnet.language.data.sources import ProgramRecords
+from p2pnet.language.feedback import contributing
+from p2pnet.records.datasets import sign_dataset, sign_drop
+from p2pnet.storage import contributions, withdrawal_table
+from p2pnet.storage.cached_replies import cleared_for_ms
+from p2pnet.storage.dataset_service import UPKEEP_S
+from p2pnet.storage.volunteer_cache import EVICT_EVERY_S, VolunteerCache
+from p2pnet.v1.data_pb2 import DropDatasetRequest
+
+pytestmark = pytest.mark.runs_on("virtual asyncio")
+
+A, B, C = (example(question, "yes") for question in "abc")
+SECRET = example("s", "in hospital")
+SETTLED_S = 3 * UPKEEP_S
+
+
+async def trained(club: Members) -> list[str]:
+    """The questions of each dataset of the next job, as a member reads them, with its weight."""
+    found = []
+    for ref in await club.ann.training_mix():
+        name, _, weight = ref.partition("#weight=")
+        read = await club.bob.read_data(name)
+        assert not read["pending"]
+        found.append("".join(each["fields"][0]["text"] for each in read["shown"]) + weight)
+    return sorted(found)
+
+
+def disks_with_secret(path: Path) -> set[str]:
+    files = (each for each in path.rglob("*") if each.is_file())
+    return {each.relative_to(path).parts[0] for each in files if b"hospital" in each.read_bytes()}
+
+
+async def test_an_example_goes_from_every_version_and_excerpt(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        await club.propose(
+            add_data=[await contribute(club.eve, SECRET, A), await contribute(club.bob, A)]
+        )
+        second = await contribute(club.eve, A, B, SECRET, C)
+        await club.propose(add_data=f"{second}#without=1#weight=2")
+        assert await trained(club) == ["a", "asc2"]
+        row = await club.eve.withdraw_data(second, examples=[2])
+        assert [each["examples"] for each in row["datasets"]] == [1, 1, 1]
+        assert await trained(club) == ["a", "ac2"]
+        assert not disks_with_secret(tmp_path)
+        assert await waiting_datasets(club.ann.session) == []
+        last = await contributing.last_contribution(club.eve.session, club.eve.owner())
+        assert (last["records"], last["excerpt_in_mix"]) == (3, True)
+
+        await club.propose(add_data=await contribute(club.eve, A, B, C, example("d", "yes")))
+        assert await trained(club) == ["a", "acd2"], "it replaces the remainder, and b stays out"
+        assert len(club.swarm.community.signed_mix) == 2
+
+
+async def test_contributing_again_withdraws_what_was_deleted(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        await club.propose(
+            add_data=[await contribute(club.eve, SECRET, A), await contribute(club.bob, B)]
+        )
+        await contribute(club.eve, A, C)
+        assert await trained(club) == ["a", "b"], "c waits for a governor"
+        assert not disks_with_secret(tmp_path)
+        await contributing.contribute(club.eve.session, club.eve.owner(), {})
+        assert await trained(club) == ["b"]
+        assert len(await club.ann.datasets()) == 1
+
+
+async def test_a_governor_withdraws_for_a_member_and_nobody_else_can(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        eves = (await club.eve.register_data("faq", [A, SECRET, B, SECRET]))["dataset_id"]
+        await club.eve.register_data("table", data())
+        await club.ann.register_data("own", [C])
+        await club.propose(add_data=["faq", "own"])
+        eve, ann = club.eve.owner().peer_id, club.ann.owner().peer_id
+        for user, name, examples, author, words in (
+            (club.bob, "faq", None, "", "another author"),
+            (club.bob, "", None, eve, "only its author or a governor"),
+            (club.bob, "faq", [0], eve, "only its author or a governor"),
+            (club.eve, "", None, ann, "only by that governor"),
+            (club.ann, "", None, "nobody", "not the author"),
+            (club.eve, "missing", None, "", "not training data"),
+            (club.eve, "faq", [4], "", "has 4 examples"),
+            (club.eve, "faq", [], "", "numbers of its examples"),
+            (club.eve, "table", [0], "", "no conversations"),
+        ):
+            with pytest.raises((UsageError, NotFoundError), match=words):
+                await user.withdraw_data(name, examples=examples, author=author)
+        forged = DropDatasetRequest(drop=sign_drop(club.bob.owner(), eves, is_withdrawal=True))
+        assert (await club.swarm.ask("a", forged)).HasField("refusal")
+        assert await trained(club) == ["asbs", "c"]
+
+        await club.ann.withdraw_data("faq", examples=[1], author=eve)
+        assert await trained(club) == ["ab", "c"]
+        await club.eve.withdraw_data("faq", examples=[0])
+        assert await trained(club) == ["b", "c"]
+        await club.ann.withdraw_data(author=eve)
+        assert [row["name"] for row in await club.ann.datasets()] == ["own"]
+        assert "nothing to withdraw" in next(report_lines(await club.eve.withdraw_data()))
+
+
+@pytest.mark.parametrize("forgery", ["text", "order", "date"])
+async def test_a_remainder_brings_nothing_new(tmp_path: Path, forgery: str) -> None:
+    async with community(tmp_path) as club:
+        session, key = club.eve.session, club.eve.owner()
+        await club.eve.register_data("faq", [A, B, C])
+        await club.propose(add_data="faq")
+        whole, _ = await datasets.existing(session, "faq")
+        records = {"text": [A, SECRET], "order": [B, A], "date": [A, B]}[forgery]
+        samples, facts = ProgramRecords(records).stored()
+        facts.records.remainder_of = whole.dataset_id
+        about = deepcopy((await datasets.sign(key, "faq", samples, facts)).about)
+        about.created_at_ms = whole.about.created_at_ms + (forgery == "date")
+        await datasets.upload(session, part := sign_dataset(key, about), samples)
+        drop = sign_drop(key, whole.dataset_id, is_withdrawal=True, remainder=part.dataset_id)
+        reply = await club.swarm.ask("a", DropDatasetRequest(drop=drop))
+        assert "remainder is invalid" in reply.refusal.detail
+        assert await trained(club) == ["abc"]
+
+
+async def test_no_limit_and_no_proposal_prevents_a_withdrawal(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        await club.eve.register_data("faq", [A, SECRET])
+        faq, _ = await datasets.existing(club.eve.session, "faq")
+        await datasets.keep_for_proposal(club.ann.session, club.swarm.community, faq, 2**50)
+        await club.propose(member_data_bytes=0)
+        await club.eve.withdraw_data("faq", examples=[1])
+        club.swarm.adopt(
+            amended(club.swarm.community, club.ann.owner(), datasets=(faq.dataset_id,))
+        )
+        assert await trained(club) == ["a"]
+
+
+async def two_trusted(club: Members) -> None:
+    trust = (club.swarm["b"].peer_id,)
+    club.swarm.adopt(amended(club.swarm.community, club.ann.owner(), trust=trust))
+    await asyncio.sleep(SETTLED_S)
+
+
+async def test_it_stays_gone_after_restarts_and_a_restored_backup(tmp_path: Path) -> None:
+    async with community(tmp_path / "nodes") as club:
+        await club.eve.register_data("faq", [A, SECRET])
+        await club.propose(add_data="faq")
+        await two_trusted(club)
+        faq, _ = await datasets.existing(club.eve.session, "faq")
+        shutil.copytree(tmp_path / "nodes" / "b", tmp_path / "backup")
+        await club.eve.withdraw_data("faq", examples=[1])
+        club.swarm.kill(club.swarm["b"].peer_id)
+        await asyncio.sleep(SETTLED_S)
+        shutil.rmtree(tmp_path / "nodes" / "b")
+        shutil.copytree(tmp_path / "backup", tmp_path / "nodes" / "b")
+        club.swarm["a"].machine.restart()
+        club.swarm.restart(club.swarm["b"].peer_id)
+        assert disks_with_secret(tmp_path / "nodes") == {"b"}
+        await asyncio.sleep(SETTLED_S)
+        assert not disks_with_secret(tmp_path / "nodes")
+        assert len((await club.ann.dataset("faq"))["keepers"]) == 2
+        assert await trained(club) == ["a"]
+        with pytest.raises(P2PNetError, match="withdrawn"):
+            await datasets.upload(club.eve.session, faq, ProgramRecords([A, SECRET]).stored()[0])
+
+
+async def test_a_former_trusted_node_and_a_governors_cache_delete_it(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        await club.propose(add_data=await contribute(club.eve, A, SECRET))
+        await two_trusted(club)
+        former, replies = club.swarm["b"], tmp_path / "replies"
+        club.swarm.kill(former.peer_id)
+        club.swarm.adopt(
+            amended(club.swarm.community, club.ann.owner(), distrust=(former.peer_id,))
+        )
+        replies.mkdir()
+        (replies / ("0" * 64)).write_text("in hospital")
+        await asyncio.sleep(SETTLED_S)
+        await contribute(club.eve, A)
+        club.swarm.restart(former.peer_id)
+
+        async def follow() -> None:
+            VolunteerCache(former, former.blobs, replies=replies).start()
+
+        await former.run(follow())
+        assert disks_with_secret(tmp_path) == {"b", "replies"}
+        await asyncio.sleep(EVICT_EVERY_S + 1)
+        assert not disks_with_secret(tmp_path)
+        assert cleared_for_ms(replies)
+
+
+async def test_an_expired_version_is_withdrawn_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(contributions, "PENDING_MS", 10_000)
+    async with community(tmp_path) as club:
+        await club.propose(add_data=(first := await contribute(club.eve, SECRET)))
+        await club.propose(add_data=(second := await contribute(club.eve, SECRET, A)))
+        await asyncio.sleep(SETTLED_S)
+        assert len(await club.ann.datasets()) == 1
+        assert await withdrawals(club.ann.session) == []
+        await club.eve.withdraw_data()
+        assert {each.dataset_id for each in await withdrawals(club.ann.session)} == {first, second}
+
+
+async def test_one_author_stops_at_most_two_jobs(tmp_path: Path) -> None:
+    async def register(user: AsyncClient, name: str) -> str:
+        x, y = data()
+        return str((await user.register_data(name, (x + len(name), y)))["dataset_id"])
+
+    async with community(tmp_path) as club:
+        bobs = await register(club.bob, "bobs")
+        await club.propose(add_data=[bobs, *[await register(club.eve, "e" * n) for n in (1, 2, 3)]])
+        network = await club.ann.submit(SMALL, hosts_min=1)
+        for name in ("e", "ee"):
+            await asyncio.sleep(1)
+            await network.begin_job(await club.ann.training_mix(), epochs=10**6)
+            row = await club.eve.withdraw_data(name)
+            assert (row["jobs"], len(row["copies"])) == ([network.name], 1)
+            assert "withdrawn" in (await network.job())["detail"]
+        assert await club.ann.training_mix() == [f"mem://{bobs}"]
+        await network.begin_job(await club.ann.training_mix(), epochs=10**6)
+        assert (await club.eve.withdraw_data())["jobs"] == []
+
+
+async def test_the_table_is_bounded_but_keeps_the_mix(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for limit in ("WITHDRAWALS_MAX", "UNACCEPTED_WITHDRAWALS_MAX", "REMAINDERS_MAX"):
+        monkeypatch.setattr(withdrawal_table, limit, 2)
+    async with community(tmp_path) as club:
+        await club.eve.register_data("faq", [A, B, C, SECRET])
+        await club.propose(add_data="faq")
+        for _ in range(2):
+            await club.eve.withdraw_data("faq", examples=[0])
+        with pytest.raises(UsageError, match="withdraw the whole dataset"):
+            await club.eve.withdraw_data("faq", examples=[0])
+        for user in (club.bob, club.ann) * 4:
+            await asyncio.sleep(1)
+            await user.register_data("noise", [A])
+            await user.withdraw_data("noise")
+        assert len(await withdrawals(club.ann.session)) == 6
+        assert await trained(club) == ["cs"]
+        assert len(await club.ann.datasets()) == 1
