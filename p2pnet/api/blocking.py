@@ -273,6 +273,7 @@ class Client:
     dataset = blocking(AsyncClient.dataset)
     read_data = blocking(AsyncClient.read_data)
     training_mix = blocking(AsyncClient.training_mix)
+    needs_training = blocking(AsyncClient.needs_training)
     samples = blocking(AsyncClient.samples)
     drop_data = blocking(AsyncClient.drop_data)
     withdraw_data = blocking(AsyncClient.withdraw_data)

@@ -11,10 +11,12 @@ from p2pnet.api.community.base import (
     as_list,
 )
 from p2pnet.client.connection import with_timeout
+from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.results import Community
 from p2pnet.client.swarm_invitation import invite_to_swarm
 from p2pnet.community.membership import bans, communities, invitations
 from p2pnet.community.migration import migration
+from p2pnet.community.releases.release_freshness import needs_training
 from p2pnet.errors import UsageError
 
 
@@ -51,6 +53,17 @@ class CommunityMethods(GovernanceBase):
         )  # fmt: skip
         founded = await with_timeout(work)
         return cast("Community", await self.invite(dnsaddr=dnsaddr) if private else founded)
+
+    async def needs_training(self, model: NetworkRef) -> bool:
+        """Whether training this base model on the community's mix would give a new release.
+
+        It would not if the mix is empty, or if the current or the newest release was trained from
+        this model on the same datasets, with the same weights.
+        """
+        community, _ = await with_timeout(communities.joined(self.session))
+        network = await self._find(network_name(model))
+        work = needs_training(self.session, community, network)
+        return await with_timeout(work, WEIGHTS_TIMEOUT_S)
 
     async def community(self) -> dict[str, Any]:
         """Describes the community of the local node or link, as `p2pnet community show`.

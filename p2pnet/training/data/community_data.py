@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -61,13 +61,21 @@ async def mix_references(session: Session, action: str = "training on") -> list[
             "deleted that of two jobs", held[name][0].about.name or name,
         )  # fmt: skip
         del mix[name]
-    weights = {
-        name: "" if weight == 1 else f"#weight={weight}".removesuffix(".0")
+    shown = [
+        f"{held[name][0].about.name or name}{_weight_text(weight)} ({name[:8]})"
         for name, weight in mix.items()
-    }
-    shown = [f"{held[name][0].about.name or name}{weights[name]} ({name[:8]})" for name in mix]
+    ]
     logger.warning("%s the mix of %s: %s", action, community.name, ", ".join(shown))
-    return [f"{MEM_SCHEME}{name}{weights[name]}" for name in mix]
+    return references_of(mix)
+
+
+def references_of(mix: Mapping[str, float]) -> list[str]:
+    """The references for `--data` of some weights by dataset id."""
+    return [f"{MEM_SCHEME}{name}{_weight_text(weight)}" for name, weight in mix.items()]
+
+
+def _weight_text(weight: float) -> str:
+    return "" if weight == 1 else f"#weight={weight}".removesuffix(".0")
 
 
 async def check_sources(
@@ -144,5 +152,6 @@ async def mixed_tables(
         ys.append(y[rows])
     order = sample_order(sum(map(len, ys)), 0, 0)  # in rounds, a peer trains on consecutive rows
     mixed = TrainingData("", Samples(np.concatenate(xs)[order], np.concatenate(ys)[order], known))
-    mixed.ref = " + ".join(part.ref for part, _ in parts)  # becomes the stored copy's source
+    # This becomes the stored copy's source.
+    mixed.ref = " + ".join(f"{part.ref}{_weight_text(weight)}" for part, weight in parts)
     return mixed
