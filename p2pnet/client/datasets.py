@@ -347,6 +347,13 @@ async def all_named(session: Session, name: str) -> Held:
     found = _by_id(await _records(session, name))
     if not found and policy.serves_strangers:  # the DHT may have lost them, or not have them yet
         return {key: row for key, row in (await kept(session)).items() if row[0].is_named(name)}
+    if found and not policy.serves_strangers:  # a record outlasts its withdrawn dataset by minutes
+        request = data_pb2.ListDatasetsRequest(name=name, known=found)
+        online = await online_trusted(session, policy)
+        replies = await call_each(session, online, request, LIST_DATASETS_S)
+        for entry in (each for reply in replies.values() for each in reply.withdrawals):
+            if entry.withdrawn_at_ms:
+                found.pop(entry.dataset_id, None)
     return found
 
 

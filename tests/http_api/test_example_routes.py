@@ -218,6 +218,43 @@ def test_the_page_contributes_only_what_it_has_shown(tmp_path: Path, uploaded: l
 
 
 @pytest.mark.more
+def test_the_page_withdraws_one_example_or_all(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = SavedExamples(tmp_path)
+    prompts = ([{"role": "user", "content": text}] for text in "ab")
+    first, _ = shared = [saved.save(new_example(prompt, "Yes")) for prompt in prompts]
+
+    async def last_contribution(session: object, owner: object) -> Any:
+        row = {"name": "chat-1", "records": len(shared), "community": "club", "in_mix": True}
+        return row | {"examples": shared} if shared else None
+
+    async def take_back(session: object, owner: object, is_withdrawn: Any) -> Any:
+        shared[:] = [name for name in shared if not is_withdrawn(name)]
+        return {"datasets": []}
+
+    async def contribute(session: object, owner: object, examples: dict[str, Any]) -> Any:
+        return {"withdrawn": await take_back(session, owner, lambda name: name not in examples)}
+
+    for function in (last_contribution, take_back, contribute):
+        monkeypatch.setattr(contributing, function.__name__, function)
+
+    async def use() -> None:
+        async with opened() as (page, _), served(tmp_path) as url:
+            page.on("dialog", lambda dialog: dialog.accept())
+            await page.goto(owner_url(url, TOKEN))
+            await page.get_by_role("button", name="Examples").click()
+            await page.get_by_role("button", name="Withdraw and delete").first.click()
+            await page.get_by_text("Withdrawn.").wait_for()
+            assert shared == list(saved.read()) == [first]
+            await page.get_by_role("button", name="Withdraw all").click()
+            await page.get_by_role("button", name="Contribute 1 example").wait_for()
+            assert (shared, list(saved.read())) == ([], [first])
+
+    asyncio.run(use())
+
+
+@pytest.mark.more
 def test_conversation_and_system_prompt_survive_a_reload_and_are_saved(tmp_path: Path) -> None:
     prompt = [{"role": "system", "content": MARKUP}, *HI]
 
