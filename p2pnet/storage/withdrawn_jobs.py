@@ -1,4 +1,7 @@
-"""Ends the running and queued jobs whose data was withdrawn."""
+"""Ends the running and queued jobs whose data was withdrawn.
+
+They fail instead of stopping, so that a script does not go on to release their weights.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.errors import RemoteError
 from p2pnet.hops.peers import Peers
 from p2pnet.log.history import History
-from p2pnet.log.jobs import STOPPED, datasets_of, sign_end
+from p2pnet.log.jobs import FAILED, datasets_of, sign_end
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.v1.log_pb2 import JobEnd
 from p2pnet.v1.orchestrator_pb2 import JobRequest
@@ -30,7 +33,7 @@ async def end_jobs(swarm: Peers, logs: Iterable[History], withdrawn: Container[s
             continue
         names.append(manifest.name)
         if log.orchestrator == me:
-            end = JobEnd(state=STOPPED, detail=WITHDRAWN_TEXT)
+            end = JobEnd(state=FAILED, detail=WITHDRAWN_TEXT)
             terms = sign_end(swarm.keypair, log.network_id, wall_ms(), job.signed, end)
             try:
                 await swarm.call(me, JobRequest(terms=terms), timeout_s=APPEND_TIMEOUT_S)

@@ -52,10 +52,13 @@ async def test_a_jobs_copy_goes_with_its_source(tmp_path: Path, given: list[str]
         assert len(await stored(swarm)) == 3
         assert [*(await drop(swarm, "bob", "bobs")).values()] == [True]
         assert await stored(swarm) == {anns.dataset_id}
-        assert (await network.job())["state"] == "stopped"
+        assert (await network.job())["state"] == "failed"
 
 
-async def test_volunteers_and_absent_trusted_nodes_delete_copies(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_in_mix", [False, True])
+async def test_volunteers_and_absent_trusted_nodes_delete_copies(
+    tmp_path: Path, is_in_mix: bool
+) -> None:
     async with MemorySwarm(tmp_path, "abv") as swarm:
         swarm.found("ab")
         bobs = await register(swarm, "bob", "bobs")
@@ -63,6 +66,8 @@ async def test_volunteers_and_absent_trusted_nodes_delete_copies(tmp_path: Path)
         second_copy = await register(swarm, "owner", "", copy.dataset_id)
         other = await register(swarm, "owner", "", "other.csv")
         volunteer = swarm["v"]
+        if is_in_mix:
+            set_mix(swarm, bobs)
 
         async def cache_all() -> None:
             for each in (bobs, copy, second_copy, other):
