@@ -5,6 +5,7 @@
     │   ├── BatchError        a network cannot accept a training batch
     │   ├── SpecError         an invalid network spec
     │   ├── TooLongError      a text exceeds a model's context, or its hosts' memory
+    │   ├── WorseReleaseError a release is clearly worse than the current one
     │   └── NotFoundError     no such network, VNode or peer
     ├── LocalError            this node failed
     │   ├── ResourceError     memory, disk, a port or a lock is exhausted or taken
@@ -26,6 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 
 class P2PNetError(Exception):
@@ -46,6 +48,17 @@ class SpecError(UsageError):
 
 class TooLongError(UsageError):
     """A text exceeds the context or a host's memory: shorten it, or drop its first turns."""
+
+
+class WorseReleaseError(UsageError):
+    """A release is clearly worse than the current one, so nothing was signed.
+
+    `comparison` is as in the result of `propose`. With `compare=False` it is released anyway.
+    """
+
+    def __init__(self, detail: str, comparison: dict[str, Any]) -> None:
+        super().__init__(detail)
+        self.comparison = comparison
 
 
 class NotFoundError(UsageError):

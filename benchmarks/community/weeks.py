@@ -118,7 +118,7 @@ def _week(stages: _Stages, week: str, data: Path, *job: object) -> None:
         founder.finish(*proposal, "--compare-only")
     with stages.measuring(f"{week}, release until the member has it"):
         earlier = member.held_release()
-        founder.finish(*proposal)
+        founder.finish(*proposal, "--no-compare")
         _wait_for_another_release(member, earlier)
     with stages.measuring(f"{week}, the member's chats"):
         stages.ask("bench", week)

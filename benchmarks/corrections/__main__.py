@@ -63,7 +63,9 @@ class Community:
     def release(self, name: str, facts: Sequence[Fact], *flags: object) -> None:
         """Trains and releases an adapter, and prints its wrong replies and its counts."""
         self.run("train", "base", "--adapter", "r=8", "--name", name, *flags)
-        compared = self.run("propose", "--release", "latest", "--of", name)["comparison"]
+        proposal = "propose", "--release", "latest", "--of", name
+        compared = self.run(*proposal, "--compare-only")["comparison"]
+        self.run(*proposal, "--no-compare")  # a worse model is measured too
         groups = {
             "learned": [Question(fact.question, fact.keys) for fact in facts],
             "in other words": [Question(fact.reworded, fact.keys) for fact in facts],

@@ -248,7 +248,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
 
         session = self._network.session
         (old, before), (new, taught) = await other._chat_model(), await self._chat_model()
-        known = await examples_in(session, new.chat, [*earlier, *before])
+        known = await examples_in(session, new.chat, [*earlier, *before], old.chat)
         return await compare_replies(old, new, known, await examples_in(session, new.chat, taught))
 
     async def _chat_model(self) -> tuple[ChatModel, list[str]]:

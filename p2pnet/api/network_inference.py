@@ -24,7 +24,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import Recognized, all_samples
-from p2pnet.training.evaluation import ErrorMetrics, evaluate, score_json
+from p2pnet.training.evaluation import ErrorMetrics, SampleLosses, evaluate, score_json
 from p2pnet.training.jobs import reward_terms
 from p2pnet.v1 import log_pb2
 
@@ -152,6 +152,17 @@ class NetworkInference(NetworkBase):
             UsageError: the data does not fit the network.
             UnreachableError: the network's hosts do not answer.
         """
+        return await self._evaluate(data, reward, reply_length, mistakes, progress)
+
+    async def _evaluate(
+        self,
+        data: Any,
+        reward: str | Sequence[str] | None = None,
+        reply_length: int | None = None,
+        mistakes: int = 0,
+        progress: Callable[[int, int], object] = lambda done, total: None,
+        losses: SampleLosses | None = None,
+    ) -> dict[str, Any]:
         from p2pnet.training.objective_validation import validate
         from p2pnet.training.reward_evaluation import score_replies
 
@@ -166,16 +177,16 @@ class NetworkInference(NetworkBase):
         names = await self._data.names()
         figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion", "replies"))
         if terms.reference_log_odds:
-            score = await validate(self._network.session, terms, router, x, y, step)
+            score = await validate(self._network.session, terms, router, x, y, step, losses)
         elif terms.kind:
             score, *means = await score_replies(
-                self._network.session, terms, router, x, y, step, progress
+                self._network.session, terms, router, x, y, step, progress, losses
             )
             figures |= zip(("reward", "reply_length", "cut_off", "terms"), means, strict=True)
         else:
             errors = ErrorMetrics(graph)
             score = await evaluate(
-                router, x, y, step, errors, progress, reuses_prefix=names.is_task
+                router, x, y, step, errors, progress, reuses_prefix=names.is_task, losses=losses
             )
             figures |= errors.figures(score)
             if errors.verbatim and graph.tokenizer and (samples := samples_of(x, y)):

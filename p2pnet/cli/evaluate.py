@@ -83,7 +83,7 @@ def evaluate(
         questions: {"total", "asked", "before", "after", "gained", "lost", "p_value"}
     drift: the KL divergence per token; null for different vocabularies
     shortened: whether it got fewer questions for its size
-    worse: the reasons for a warning, of "ordinary", "earlier" and "drift"
+    worse: the reasons for a warning, of "ordinary", "earlier", "new" and "drift"
     learned_little: whether it has under half of the new examples right, which also warns
     changes: some replies, each {"kind", "question", "before", "after"}
     """

@@ -71,6 +71,7 @@ def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dic
         "training": _training_of(reply),
         "trainable": graph.trainable,
         "is_language_model": reads_tokens(graph),
+        "model_files": graph.tokenizer,
         "verification": status["verification"],
         "round": [trainer.host for trainer in reply.round.trainers if not trainer.why],
         "volunteers": [

@@ -107,7 +107,8 @@ class _Story:
             rows = type_(FOUNDER, "quarantine", "list", network)
             quarantined = [row["peer_id"] for row in rows]
         with self._report.timed("releasing"):
-            type_(FOUNDER, "propose", "--release", "latest", "--of", network)
+            # The job was stopped at an arbitrary step, on which the demo's end must not depend.
+            type_(FOUNDER, "propose", "--release", "latest", "--of", network, "--no-compare")
             after = self._ask(COMMUNITY)
             exported = type_(CONTRIBUTOR, "export", COMMUNITY, "--output", str(output))
         result = {

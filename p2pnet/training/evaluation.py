@@ -31,6 +31,9 @@ from p2pnet.vnode.training.step_events import Metrics
 CLASS_LOSSES = ("CrossEntropyLoss", "NLLLoss")
 CONFUSION_CLASSES_MAX = 1000  # for a confusion matrix
 
+SampleLosses = dict[int, float]
+"""Collects each sample's loss, summed over its targets, by the sample's index."""
+
 
 async def evaluate(
     router: InferenceRouter,
@@ -41,6 +44,7 @@ async def evaluate(
     progress: Callable[[int, int], object] = lambda done, total: None,
     *,
     reuses_prefix: bool = False,
+    losses: SampleLosses | None = None,
 ) -> log_pb2.JobScore:
     """Returns the mean loss and the number of correct predictions, with the weights after `step`.
 
@@ -58,9 +62,9 @@ async def evaluate(
         raise UsageError("there is no data to evaluate on")
     if scores_whole_samples(router.graph):
         scorer = SampleScorer(router, step, reuses_prefix=reuses_prefix)
-        parts = _score_samples(router.graph, scorer, x, y, errors)
+        parts = _score_samples(router.graph, scorer, x, y, errors, losses)
     else:
-        parts = _score_batches(router, x, y, step, errors)
+        parts = _score_batches(router, x, y, step, errors, losses)
     found, total = log_pb2.JobScore(step=step), 0.0
     progress(0, len(y))
     async with aclosing(parts):
@@ -77,7 +81,12 @@ async def evaluate(
 
 
 async def _score_samples(
-    graph: CompiledGraph, scorer: SampleScorer, x: Any, y: Array, errors: ErrorMetrics | None
+    graph: CompiledGraph,
+    scorer: SampleScorer,
+    x: Any,
+    y: Array,
+    errors: ErrorMetrics | None,
+    losses: SampleLosses | None,
 ) -> AsyncGenerator[tuple[int, Metrics], None]:
     """Yields the number of samples done and the last one's metrics, which the hosts compute."""
     tokens = next(iter(x.values())) if isinstance(x, Mapping) else x
@@ -96,11 +105,18 @@ async def _score_samples(
             errors.add_classes(predicted, actual)
             errors.add_reply(row, predicted, targets[0, :length])
         loss = float(scores[:, 0].mean(dtype=np.float64))
+        if losses is not None:
+            losses[row] = loss * len(actual)
         yield row + 1, Metrics(loss, int((predicted == actual).sum()), len(actual))
 
 
 async def _score_batches(
-    router: InferenceRouter, x: Any, y: Array, step: int, errors: ErrorMetrics | None
+    router: InferenceRouter,
+    x: Any,
+    y: Array,
+    step: int,
+    errors: ErrorMetrics | None,
+    losses: SampleLosses | None,
 ) -> AsyncGenerator[tuple[int, Metrics], None]:
     """Like `_score_samples`, by batch. The hosts compute the outputs, and this machine the loss."""
     graph = router.graph
@@ -111,6 +127,12 @@ async def _score_batches(
         runner = StageRunner(graph, (graph.loss.id,))
         await compute.run(runner.do_make, graph.loss.id, None)
         sources = [edge.source for edge in runner.stages[0].inputs]
+
+        def loss_of(arrays: list[Array], row: int) -> float:
+            _, metrics = runner.do_forward(0, 1, 0, [each[row : row + 1] for each in arrays], 1)
+            assert metrics is not None
+            return metrics.loss * metrics.samples
+
         for number, first in enumerate(range(0, len(y), size)):
             part = slice(first, first + size)
             batch = {name: fitted(graph, name, array[part]) for name, array in inputs.items()}
@@ -123,6 +145,9 @@ async def _score_batches(
             assert metrics is not None
             if errors is not None:
                 errors.add(output, target)
+            if losses is not None:
+                rows = map(partial(loss_of, arrays), range(len(target)))
+                losses.update(enumerate(await compute.run(list, rows), first))
             yield first + len(target), metrics
 
 

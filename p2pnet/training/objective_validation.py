@@ -17,6 +17,7 @@ from p2pnet.language.data.preferences import Completion, pairs_of
 from p2pnet.language.objectives.dpo import metrics_of
 from p2pnet.language.objectives.packs import inputs_and_targets
 from p2pnet.log.jobs import GRPO, begun
+from p2pnet.training.evaluation import SampleLosses
 from p2pnet.training.reward_evaluation import score_replies
 from p2pnet.v1 import log_pb2, orchestrator_pb2
 
@@ -32,14 +33,18 @@ async def validate(
     x: Array,
     y: Array,
     step: int,
+    losses: SampleLosses | None = None,
 ) -> log_pb2.JobScore:
     """Like `evaluate`, by the objective."""
     if terms.kind == GRPO:
-        return (await score_replies(session, terms, router, x, y, step)).score
+        return (await score_replies(session, terms, router, x, y, step, losses=losses)).score
     if len(terms.reference_log_odds) != len(y):
         raise BatchError("the job lacks the reference's scores of its validation pairs")
     gains = await _log_odds(router, x, y, step) - np.array(terms.reference_log_odds, np.float32)
-    found = metrics_of(terms.beta * gains.astype(np.float64))
+    margins = terms.beta * gains.astype(np.float64)
+    if losses is not None:
+        losses.update((row, metrics_of(margins[row : row + 1]).loss) for row in range(len(y)))
+    found = metrics_of(margins)
     return log_pb2.JobScore(step=step, loss=found.loss, correct=found.correct, answers=len(y))
 
 

@@ -17,6 +17,7 @@ from p2pnet.language.generation.generator import TextGenerator
 from p2pnet.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.language.import_export import tokenizer_of
 from p2pnet.language.objectives.rewards import parse_reward
+from p2pnet.training.evaluation import SampleLosses
 from p2pnet.v1 import log_pb2
 from p2pnet.vnode.inference.sampling import Sampling
 
@@ -29,6 +30,7 @@ async def score_replies(
     y: Array,
     step: int,
     progress: Callable[[int, int], object] = lambda done, total: None,
+    losses: SampleLosses | None = None,
 ) -> RewardScore:
     """Has the hosts reply to the samples of a `PromptEncoder`, with the weights after `step`.
 
@@ -61,6 +63,8 @@ async def score_replies(
             verdicts = [False] * len(verdicts)
         all_verdicts.append(verdicts)
         results.append((reward.score(verdicts), len(reply), reply[-1] not in tokenizer.ends))
+        if losses is not None:
+            losses[row] = 1 - results[-1][0]
         progress(len(results), count)
 
     progress(0, count)

@@ -12,7 +12,7 @@ from validated_jobs import script_validation
 
 from p2pnet.cli.community.releases import _comparison_text
 from p2pnet.community.releases.releases import best_step
-from p2pnet.errors import UsageError
+from p2pnet.errors import UsageError, WorseReleaseError
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -31,8 +31,8 @@ async def test_a_validated_job_keeps_its_best_commit_for_a_release(
             "warning: small scored better at step 5 than small-20 does, with a validation loss of "
             "5.0000: `--release best` proposes that step"
         ]
-        row = await club.founder.propose(release="best")
-        assert row["changes"]["release"]["would_be"]["step"] == 5
+        row = await club.founder.propose(release="best", compare_only=True)
+        assert row["step"] == 5
         assert row["comparison"]["best"] is None
 
 
@@ -57,16 +57,17 @@ async def test_the_best_step_is_chosen_across_jobs_with_the_same_validation_data
 
 
 async def test_the_first_release_is_compared_with_its_base_model(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path,
 ) -> None:
-    held_out = [{"prompt": "?", "completion": "XYZW#%&+="}]
+    held_out = [{"prompt": "?", "completion": f"XYZW#%&+={number}"} for number in range(8)]
     async with FedSwarm(tmp_path / "swarm", "az") as swarm:
         founder = Club(swarm, "a").founder
         base = await founder.import_model(write_model(tmp_path / "model"), name="tiny")
         adapter = await base.adapter(2, lr=0.2)
         rows = [{"prompt": "?", "completion": "aaaa"}] * 8
         await adapter.train(rows, batch_size=2, validation=held_out, schedule="constant")
-        comparison = (await founder.propose(release="best", of=adapter.name))["comparison"]
+        with pytest.raises(WorseReleaseError, match="is worse than its base model tiny") as stop:
+            await founder.propose(release="best", of=adapter.name)
+        comparison = stop.value.comparison
         assert comparison["base"]["loss"] == pytest.approx((await base.evaluate(held_out))["loss"])
         assert comparison["worse_than"] == ["base"]
-        assert "is worse than its base model tiny" in caplog.text

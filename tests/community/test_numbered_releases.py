@@ -16,7 +16,7 @@ from memory_wire import keypair_of
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.client.connection import raise_refusal
-from p2pnet.errors import NotFoundError, RefusedError, UsageError
+from p2pnet.errors import NotFoundError, RefusedError, UsageError, WorseReleaseError
 from p2pnet.log.jobs import sign_job
 from p2pnet.log.new_entries import new_access, new_cancellation
 from p2pnet.orchestrator.stored_networks import LOADED_MAX, SUPERSEDED_S, USED_S
@@ -27,23 +27,20 @@ from p2pnet.v1 import orchestrator_pb2 as pb
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
-async def test_worse_release_is_reported_and_rolled_back(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_worse_release_is_stopped_or_rolled_back(tmp_path: Path) -> None:
     async with founded(tmp_path, "a") as club:
         founder = club.founder
         assert await club.bob.releases() == []
-        assert (await release(club, "good", 0.05))["comparison"] is None
+        await generation(club, "good", 0.05)
+        assert (await founder.propose(release="latest", of="good"))["comparison"] is None
         await generation(club, "bad", 1e-6)
-
-        def refuse(comparison: dict[str, Any]) -> None:
-            raise UsageError(f"worse: {comparison['worse']}")
-
-        with pytest.raises(UsageError, match="worse: True"):
-            await founder.propose(release="latest", of="bad", compare=refuse)
-        assert len(await club.bob.releases()) == 1
-        row = await founder.propose(release="latest", of="bad")
-        assert "bad-7 is worse than the current release good-7" in caplog.text
+        shown: list[dict[str, Any]] = []
+        for compare in (True, shown.append):
+            with pytest.raises(WorseReleaseError, match="bad-7 is worse than the current") as stop:
+                await founder.propose(release="latest", of="bad", compare=compare)
+        assert shown == [stop.value.comparison]
+        assert (len(await club.bob.releases()), await founder.proposals()) == (1, [])
+        row = await founder.propose(release="latest", of="bad", compare=False)
 
         first, second = await club.bob.releases("club")
         assert [first[key] for key in ("number", "network", "step", "current", "pruned")] == [
@@ -53,7 +50,7 @@ async def test_worse_release_is_reported_and_rolled_back(
         assert [peer["peer_id"] for peer in first["contributors"]] == club.ids("a")
         assert row["release_number"] == second["number"] == 2
         for role, listed in (("current", first), ("candidate", second)):
-            assert row["comparison"][role]["loss"] == pytest.approx(listed["score"]["loss"])
+            assert shown[0][role]["loss"] == pytest.approx(listed["score"]["loss"])
 
         await asyncio.sleep(UNUSED_S)
         row = await founder.propose(release="v1")
@@ -69,6 +66,21 @@ async def test_worse_release_is_reported_and_rolled_back(
         assert await club.bob.releases("club@v1") == [first]
         with pytest.raises(NotFoundError, match="neither your community nor"):
             await club.bob.releases("good")
+
+
+@pytest.mark.medium
+async def test_each_signer_must_insist_on_a_worse_release(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        await release(club, "good", 0.05)
+        second = club.bob.owner().peer_id
+        await club.founder.propose(add_governors=second, threshold=2)
+        await club.bob.sign()
+        proposal = await release(club, "bad", 1e-6)
+        with pytest.raises(WorseReleaseError, match="add --no-compare"):
+            await club.bob.sign()
+        assert (await club.bob.proposals())[0]["signatures"] == proposal["signatures"]
+        assert (await club.bob.sign(compare_only=True))["comparison"]["clearly_worse"]
+        assert (await club.bob.sign(compare=False))["stage"] == "decided"
 
 
 @pytest.mark.more
@@ -218,7 +230,8 @@ async def test_signer_sees_the_comparison_and_rejected_releases_go(tmp_path: Pat
         await asyncio.sleep(UNUSED_S)
         assert "bad-7" not in await hosted(club)
 
-        proposed = await release(club, "next", 0.01)
+        await generation(club, "next", 0.05)
+        proposed = await founder.propose(release="latest", of="next")
         assert await founder.prune() == [{"number": None, "name": "bad-7"}]
         await asyncio.sleep(UNUSED_S)
         assert "bad-7" not in {row["name"] for row in await bob.networks()}

@@ -20,6 +20,7 @@ from scripted_model import END, as_published, published, tokenizer_files
 
 from p2pnet import AsyncNetwork
 from p2pnet.cli.community.releases import _comparison_text, _release_text
+from p2pnet.errors import WorseReleaseError
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.training.quality import comparison, rehearsal_data
 from p2pnet.training.quality.ordinary_questions import Question
@@ -83,9 +84,15 @@ async def test_r36(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         async def release(name: str, **options: Any) -> tuple[dict[str, Any], int]:
             """Returns the comparison, and the right replies to the held-out questions."""
             await (await base.adapter(8, lr=0.005, name=name)).train(epochs="auto", **options)
-            proposal = await ann.propose(release="best", of=name)
+            if name == "harmful":
+                with pytest.raises(WorseReleaseError) as stop:
+                    await ann.propose(release="best", of=name)
+                await ann.propose(release="best", of=name, compare=False)
+                compared = stop.value.comparison
+            else:
+                compared = (await ann.propose(release="best", of=name))["comparison"]
             replies = await replies_of(await ann.network(club.id), HELD_OUT)
-            return proposal["comparison"], len(replies.items() & KNOWN.items())
+            return compared, len(replies.items() & KNOWN.items())
 
         taught: dict[str, str] = {}
         for week, corrections in enumerate(WEEKS):

@@ -1,4 +1,4 @@
-"""`propose` and `sign` show a release's comparison first, and ask a terminal if it is worse."""
+"""`propose` and `sign` show a release's comparison first, and stop if it is clearly worse."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from p2pnet.cli.community import proposals, releases
+from p2pnet.cli.community import proposals
 from p2pnet.cli.options import CommonOptions
+from p2pnet.community.releases.release_verdict import check_not_worse
+from p2pnet.errors import WorseReleaseError
 
 WORSE = {
     "data": "held.jsonl", "samples": 8, "worse": True, "problem": None,
     "base": None, "best": None, "worse_than": ["current"], "step": 9, "replies": None,
+    "loss_rises_clearly": True, "stops_chatting": False,
     "candidate": {"name": "w3-9", "step": 9, "loss": 10.07, "accuracy": 0.0},
     "current": {"name": "w2-9", "step": 9, "loss": 6.49, "accuracy": 0.656},
 }  # fmt: skip
@@ -38,6 +41,8 @@ class Governor:
         if compare:
             compare(WORSE)
         if not more.get("compare_only"):
+            if compare:
+                check_not_worse(WORSE)
             self.signed.append(release)
         return DECIDED
 
@@ -60,7 +65,7 @@ def test_compare_only_neither_asks_nor_signs(
 ) -> None:
     governor, (command, *args) = Governor(), line.split()
     monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(governor))
-    monkeypatch.setattr(releases, "is_interactive", lambda: is_terminal)
+    monkeypatch.setattr(proposals, "is_interactive", lambda: is_terminal)
     done = CliRunner().invoke(getattr(proposals, command), [*args, "--compare-only"], input="y")
     assert (done.exit_code, governor.signed) == (0, [])
     assert "w3-9 is worse" in done.stderr
@@ -70,10 +75,10 @@ def test_compare_only_neither_asks_nor_signs(
 @pytest.mark.parametrize(
     ("command", "answer", "signed"),
     [
-        ("propose", None, ["latest"]),
+        ("propose", None, []),
         ("propose", "y", [9]),  # the step that was compared
         ("propose", "n", []),
-        ("sign", None, [None]),
+        ("sign", None, []),
         ("sign", "y", [None]),
         ("sign", "n", []),
     ],
@@ -83,7 +88,8 @@ def test_a_terminal_must_confirm_a_worse_release(
 ) -> None:
     governor = Governor()
     monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(governor))
-    monkeypatch.setattr(releases, "is_interactive", lambda: answer is not None)
+    monkeypatch.setattr(proposals, "is_interactive", lambda: answer is not None)
+    monkeypatch.setattr(proposals, "_confirm_displacing", lambda titles, verb: None)
     args = ["--release", "latest"] if command == "propose" else []
     done = CliRunner().invoke(getattr(proposals, command), args, input=answer)
     assert governor.signed == signed
@@ -95,6 +101,19 @@ def test_a_terminal_must_confirm_a_worse_release(
         "its loss is 10.0700 instead of 6.4900",
     ]
     assert ("the current release is atlas@v3" in done.stdout) == bool(signed)
+
+
+@pytest.mark.parametrize("line", ["propose --release latest", "sign 1c99"])
+def test_with_json_a_worse_release_needs_no_compare(
+    monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    governor, (command, *args) = Governor(), line.split()
+    monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(governor))
+    monkeypatch.setattr(proposals, "is_interactive", lambda: True)
+    done = CliRunner().invoke(getattr(proposals, command), [*args, "--json"], input="y")
+    assert (type(done.exception), done.stdout, governor.signed) == (WorseReleaseError, "", [])
+    CliRunner().invoke(getattr(proposals, command), [*args, "--json", "--no-compare"])
+    assert governor.signed
 
 
 @pytest.mark.parametrize("answer", ["y", "n"])
@@ -111,15 +130,3 @@ def test_a_terminal_must_confirm_what_is_displaced(
     done = CliRunner().invoke(getattr(proposals, command), [*args, "--no-compare"], input=answer)
     assert (f"If this is decided, {displaced}" in done.stderr) == bool(displaced)
     assert bool(governor.signed) == (answer == "y" or not displaced)
-
-
-def test_a_terminal_must_confirm_a_release_that_learned_little(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(releases, "is_interactive", lambda: True)
-    monkeypatch.setattr(releases, "_comparison_text", lambda row: [])
-    show = releases.shown_comparison(SimpleNamespace(as_json=False))
-    validated = WORSE | {"worse_than": [], "replies": {"learned_little": True}}
-    show(validated)
-    with pytest.raises(releases.WorseReleaseError):
-        show(validated | {"samples": None})

@@ -1,6 +1,7 @@
 """`evaluate` scores replies with a reward, and a release carries that score."""
 
 import shlex
+from functools import partial
 
 import pytest
 from community_club import founded
@@ -58,7 +59,9 @@ async def test_a_governor_reproduces_the_reward_of_a_release(tmp_path):
         assert rounds == job["rollouts"] != []
         assert 0 < epoch["reward"] < 1
 
-        comparison = (await club.founder.propose(release="latest", of=adapter.name))["comparison"]
+        propose = partial(club.founder.propose, release="latest", of=adapter.name)
+        comparison = (await propose(compare_only=True))["comparison"]
+        await propose(compare=False)
         _, release = await club.bob.releases()
         options = release["score"]["evaluate"]
         with pytest.raises(RefusedError, match="only its author, the governors"):
@@ -81,7 +84,7 @@ async def test_a_score_by_earlier_rewards_is_marked(tmp_path):
         with earlier_rewards(""):
             await adapter.train(PROMPTS[:4], **GRPO, validation=PROMPTS[8:])
         assert (await adapter.job())["best"]["earlier_rules"]
-        await club.founder.propose(release="latest", of=adapter.name)
+        await club.founder.propose(release="latest", of=adapter.name, compare=False)
         (release,) = await club.bob.releases()
     assert release["score"]["evaluate"] is None
     assert "not comparable" in next(_release_text(release))

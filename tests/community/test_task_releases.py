@@ -8,6 +8,7 @@ from p2pnet.api.community.release_comparison import NO_DATA
 from p2pnet.cli.community.releases import _comparison_text
 from p2pnet.client import names
 from p2pnet.data.labels import Names
+from p2pnet.errors import WorseReleaseError
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -49,15 +50,30 @@ async def test_releases_are_compared_on_held_out_rows(tmp_path):
 
         second = await compared(club, bad, compare_only=True)
         assert (second["worse"], second["replies"]["held_out"]["lost"]) == (True, 8)
-        assert "0 held-out rows right instead of 8" in "\n".join(_comparison_text(second))
+        with pytest.raises(WorseReleaseError, match="0 held-out rows right instead of 8"):
+            await compared(club, bad)
 
 
-async def test_a_task_that_replaces_a_chat_model_is_also_compared_as_one(tmp_path):
+async def test_a_task_that_replaces_a_chat_model_is_worse(tmp_path):
     (held_out := tmp_path / "test.csv").write_text("id,text,category\n1,Up?,yes\n2,Down?,no\n")
     async with founded(tmp_path, "a") as club:
         base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
         await club.founder.propose(release="latest", of="tiny")
-        await compared(club, await always(club, base, "yes"), validation=[str(held_out)])
+        task = await always(club, base, "yes")
+        with pytest.raises(WorseReleaseError, match="only does a task, and no longer chats"):
+            await compared(club, task, validation=[str(held_out)])
+        await compared(club, task, compare=False)
         stored = (await club.bob.releases())[-1]["comparison"]
     assert "1 of 2 held-out rows (0 before)" in stored["text"]
+    assert stored["text"].startswith("It is worse than tiny-0")
+    assert stored["worse"][0] == "chat"
     assert stored["ordinary"]["asked"]
+
+
+async def test_a_classifier_that_replaces_a_chat_model_is_worse(tmp_path):
+    async with founded(tmp_path, "a") as club:
+        await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
+        await club.founder.propose(release="latest", of="tiny")
+        await club.train()
+        with pytest.raises(WorseReleaseError, match="can chat, and this one cannot"):
+            await compared(club, club.network)

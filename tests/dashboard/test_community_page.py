@@ -188,7 +188,11 @@ def test_a_worse_models_replies_stay_text_and_its_compared_step_is_released(
     assert dialog.evaluate("it => it.scrollWidth == it.clientWidth")
     with page.expect_request("**/actions/release") as sent:
         dialog.get_by_role("button", name="Release anyway").click()
-    assert sent.value.post_data_json["values"] == {"model": "week1", "release": 60}
+    assert sent.value.post_data_json["values"] == {
+        "model": "week1",
+        "release": 60,
+        "compare": False,
+    }
     browsers.expect(dialog.get_by_role("alert")).to_have_text("Not now.")
 
 
@@ -201,7 +205,56 @@ def test_an_earlier_release_is_rolled_back_to_by_its_number(page: browsers.Page)
     page.get_by_role("button", name="Roll back").click()
     with page.expect_request("**/actions/release") as sent:
         page.get_by_role("button", name="Switch").click()
-    assert sent.value.post_data_json["values"] == {"release": "v1"}
+    assert sent.value.post_data_json["values"] == {"release": "v1", "compare": True}
+
+
+@pytest.mark.parametrize(
+    ("kind", "values", "label", "is_compared_again"),
+    [
+        ("release", {"release": "v1", "compare": True}, "Switch anyway", False),
+        ("sign", {"proposal": "1a2b"}, "Sign anyway", False),
+        ("compare-proposal", {"proposal": "1a2b"}, "Sign anyway", True),
+    ],
+)
+def test_only_a_shown_comparison_with_the_current_release_is_overridden(
+    page: browsers.Page, kind: str, values: dict[str, Any], label: str, is_compared_again: bool
+) -> None:
+    shown = {"counts": [], "changes": [], "warnings": ["it is worse"], "notes": []}
+    result = (
+        shown | {"against": "older"}
+        if is_compared_again
+        else {"stopped_by": shown | {"against": "plain"}}
+    )
+    run = {"id": "1", "kind": kind, "subject": "v1", "state": "done", "warnings": []}
+    runs = [run | {"values": values, "result": result}]
+    show(page, community("plain"), GOVERNOR | {"governing/runs": runs})
+    page.get_by_role("button", name="Show").click()
+    browsers.expect(page.get_by_role("dialog")).to_contain_text("Warning: it is worse.")
+    with page.expect_request("**/governing/actions/*") as sent:
+        page.get_by_role("button", name=label).click()
+    assert sent.value.post_data_json["values"] == values | {"compare": is_compared_again}
+
+
+def test_a_governor_imports_another_base_model_and_trains_on_it(page: browsers.Page) -> None:
+    view = community("week1")
+    view["community/state"]["jobs"] = view["community/decisions"]["proposals"] = []
+    adapter = view[f"network/{NET}"] | {"is_language_model": True, "model_files": "smol"}
+    view[f"network/{NET}"] = adapter
+    for name in ("qwen", "smol"):
+        base = {"id": name, "name": name, "trainable": False, "model_files": name}
+        view |= {f"network/{name}": adapter | base, f"graph/{name}": view[f"graph/{NET}"]}
+    view["networks"] = view["community/networks"] = ["qwen", "smol", NET]
+    view["community/decisions"]["releases"][0]["of"] = NET
+    view["members"][1]["memory_bytes"] = 1 << 30
+    show(page, view, GOVERNOR)
+    dialog = page.get_by_role("dialog")
+    page.get_by_role("button", name="Change the base model").click()
+    page.get_by_role("button", name="Choose", exact=True).click()
+    browsers.expect(dialog.get_by_label("Its name in the community")).to_have_value("smol2")
+    for section, start in (("Releases", "qwen"), ("Training", "smol")):
+        dialog.get_by_role("button", name="Cancel").click()
+        page.get_by_role("region", name=section).get_by_role("button", name="Train").click()
+        browsers.expect(dialog.get_by_label("Start from")).to_have_value(start)
 
 
 def test_a_governor_with_an_earlier_runs_token_is_told_what_to_do(page: browsers.Page) -> None:

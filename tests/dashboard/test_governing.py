@@ -32,7 +32,7 @@ from p2pnet.community.charters import charters
 from p2pnet.dashboard.governing import actions
 from p2pnet.dashboard.governing.comparison_view import comparison_of
 from p2pnet.dashboard.governing.runner import KEPT_ACTIONS_MAX, ActionRunner
-from p2pnet.errors import UsageError
+from p2pnet.errors import UsageError, WorseReleaseError
 from p2pnet.http_api.http_owner import new_token
 
 NOTE = "--json; it's $(new)"
@@ -45,7 +45,8 @@ ONE_CALL = [
     ("remove", {"dataset": "d1"}),
     ("compare", {"model": "week1", "release": "best"}),
     ("release", {"model": "week1", "release": 60, "why": NOTE}),
-    ("release", {"release": "v1"}),
+    ("release", {"release": "v1", "compare": False}),
+    ("sign", {"proposal": "1a2b", "compare": False}),
     ("compare-proposal", {"proposal": "1a2b"}),
     ("sign", {"proposal": "1a2b", "fingerprints": "12-34, 56-78"}),
     ("object", {"proposal": "1a2b", "why": NOTE}),
@@ -108,14 +109,26 @@ async def test_training_has_the_commands_defaults_and_can_be_stopped() -> None:
 
 def test_a_worse_or_missing_comparison_is_a_warning() -> None:
     def warnings(comparison: Any) -> list[str]:
-        return comparison_of({"name": "new", "step": 9, "comparison": comparison})["warnings"]
+        return comparison_of(comparison)["warnings"]
 
     row = dict.fromkeys(("candidate", "current", "base", "samples", "problem", "replies"))
+    row |= {"stops_chatting": False, "loss_rises_clearly": True}
     assert warnings(None) == ["there is no earlier model to compare it with"]
     failed = row | {"worse_than": [], "problem": "v1 is offline"}
     assert warnings(failed) == ["the comparison is incomplete: v1 is offline"]
     row |= {"candidate": {"name": "new", "loss": 2}, "current": {"name": "old", "loss": 1}}
     assert "new is worse than" in warnings(row | {"worse_than": ["current"]})[0]
+
+
+@on_asyncio
+@pytest.mark.parametrize("action", [actions.Release(release=9), actions.Sign(proposal="1a2b")])
+async def test_a_worse_release_is_shown_instead_of_signed(action: actions.Action) -> None:
+    row = dict.fromkeys(("candidate", "current", "base", "samples", "problem", "replies"))
+    row |= {"stops_chatting": True, "loss_rises_clearly": False, "worse_than": []}
+    client = recording_client()
+    client.propose.side_effect = client.sign.side_effect = WorseReleaseError("it is worse", row)
+    assert "can chat" in (await action.run(client))["stopped_by"]["warnings"][0]
+    assert client.method_calls[0].kwargs["compare"] is True
 
 
 # The runner

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
+from p2pnet.v1.bandwidth_pb2 import EchoRequest
 
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.node import bandwidth_probe
@@ -22,7 +23,6 @@ from p2pnet.node.bandwidth_probe import (
     Measurement,
     ProbeTargets,
 )
-from p2pnet.v1.bandwidth_pb2 import EchoRequest
 
 MBIT = 125_000
 

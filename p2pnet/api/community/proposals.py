@@ -127,12 +127,13 @@ class ProposalMethods(ReleaseMethods):
             lapses_in_s: how long the proposal stays open.
             validation: the held-out data on which `release` and the current release are compared,
                 named as for `p2pnet evaluate --data`. In a community, by default that of its job.
-            compare: False skips that; True logs a warning if `release` is worse.
+            compare: False skips that, and so releases even a worse model.
             compare_only: sign nothing, and return the release's "name", "step", "release_number"
                 and "comparison". Its weights stay stored until it is decided or pruned.
 
         Raises:
             UsageError: the proposal is invalid or changes nothing, or you are not a governor.
+            WorseReleaseError: `release` is clearly worse than the current one. Nothing is signed.
         """
         of = network_name(of)
         if release is None and (name or allow or (of and not train_on)):
@@ -175,7 +176,7 @@ class ProposalMethods(ReleaseMethods):
         )
         more: dict[str, Any] = {}
         if changes.release is not None and changes.release != state.release:
-            more = await self._review(validation, compare, state, changes.release)
+            more = await self._approve(validation, compare, state, changes.release)
         work = charters.propose(
             session,
             me,
@@ -204,6 +205,7 @@ class ProposalMethods(ReleaseMethods):
 
         Raises:
             UsageError: the proposal cannot be signed, or you are not a governor.
+            WorseReleaseError: its release is clearly worse than the current one.
             ForgedError: the release's weights differ from what the proposal states.
         """
         if compare_only:
@@ -218,7 +220,7 @@ class ProposalMethods(ReleaseMethods):
             if not (compare and any(row["decision"].startswith(proposal) for row in rows)):
                 raise UsageError("--validate is for signing a release, without --no-compare")
         charter_id, given = await self._charter_id(charter), as_list(fingerprints)
-        review = partial(self._review, validation, compare)
+        review = partial(self._approve, validation, compare)
         work = charters.sign(self.session, self.owner(), charter_id, proposal, given, review)
         return await self._propagate(await with_timeout(work, WEIGHTS_TIMEOUT_S))
 
@@ -228,6 +230,17 @@ class ProposalMethods(ReleaseMethods):
         return await with_timeout(
             charters.oppose(self.session, self.owner(), charter_id, proposal, why)
         )
+
+    async def _approve(
+        self, validation: Sequence[str], compare: bool | Compared, state: Governed, release: Release
+    ) -> dict[str, Any]:
+        """Like `_review`, before any signature of a release. Raises WorseReleaseError."""
+        from p2pnet.community.releases.release_verdict import check_not_worse
+
+        reviewed = await self._review(validation, compare, state, release)
+        if reviewed["comparison"] is not None:
+            check_not_worse(reviewed["comparison"])
+        return reviewed
 
     async def _compare_only(
         self, validation: Sequence[str], compare: bool | Compared, state: Governed, release: Release

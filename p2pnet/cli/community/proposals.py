@@ -15,11 +15,7 @@ from p2pnet.base.text import printable
 from p2pnet.base.units import parse_duration, parse_size
 from p2pnet.cli import still_working
 from p2pnet.cli.community.charter import charter_option, why_option
-from p2pnet.cli.community.releases import (
-    WorseReleaseError,
-    comparison_options,
-    shown_comparison,
-)
+from p2pnet.cli.community.releases import comparison_options, show_comparison
 from p2pnet.cli.fingerprints import confirmed, fingerprint_option, is_interactive
 from p2pnet.cli.networks import AccessLists, access_options
 from p2pnet.cli.options import (
@@ -35,7 +31,7 @@ from p2pnet.cli.options import (
 from p2pnet.community.charters.charter_text import (
     proposal_text,
 )
-from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.errors import NotFoundError, UsageError, WorseReleaseError
 
 
 def _parse_step(text: str) -> int | str:
@@ -58,10 +54,12 @@ _compare_only_option = click.option(
 
 
 def _compare_only(common: CommonOptions, compare: bool, call: Callable[..., object]) -> None:
-    row = None
-    with suppress(WorseReleaseError):  # there is nothing to ask; never raised with --json
-        row = call(compare=compare and shown_comparison(common), compare_only=True)
+    row = call(compare=compare and show_comparison, compare_only=True)
     common.print(row, "Nothing was signed: to sign, omit --compare-only.")
+
+
+def _can_ask(common: CommonOptions) -> bool:
+    return is_interactive() and not common.as_json
 
 
 def _confirm_displacing(titles: Sequence[str], verb: str) -> None:
@@ -192,14 +190,19 @@ def propose(
     both the old and the new ones. Other trusted nodes continue every network from its last commit,
     even if most former ones are gone.
 
+    A clearly worse release needs --no-compare: otherwise a terminal asks, and a script gets exit
+    code 1.
+
     JSON: one item of `proposals`. With a release also `release_number`, and `comparison`: null or
     {"data", "samples", "candidate", "current", "base", "best", "worse", "worse_than", "problem",
-    "step", "replies"}. `replies` is as for `evaluate --against`, or null unless the model chats.
-    A task has it too, with the further counts `held_out`: right whole replies on held-out rows.
-    `candidate`, `current`, `base` (a first release's base model) and `best` (a better commit of its
-    job) are null or {"name", "step", "loss", "accuracy"}, after grpo with "reward". `worse_than`
-    lists those that beat the candidate, and `worse` is whether `current` does. `problem` says why a
-    comparison failed. With --compare-only: {"name", "step", "release_number", "comparison"}.
+    "step", "replies", "clearly_worse", "loss_rises_clearly", "stops_chatting"}. `replies` is as for
+    `evaluate --against`, or null unless the model chats. A task has it too, with the further counts
+    `held_out`: right whole replies on held-out rows. `candidate`, `current`, `base` (a first
+    release's base model) and `best` (a better commit of its job) are null or {"name", "step",
+    "loss", "accuracy"}, after grpo with "reward". `worse_than` lists those that beat the candidate,
+    perhaps by chance. `worse` is whether `current` does, or null if that is unknown; `problem` then
+    says why. `clearly_worse` has a sentence for each reason that stops the release. With
+    --compare-only: {"name", "step", "release_number", "comparison"}.
     """
     if train_on and any_data:
         raise UsageError("--train-on-any allows all data: use either it or --train-on")
@@ -210,21 +213,23 @@ def propose(
             client.propose, charter_id, access=access, train_on=datasets, fingerprints=given
         )
         try:
-            return dict(send(compare=compare and shown_comparison(common), **changes))
+            return dict(send(compare=compare and show_comparison, **changes))
         except WorseReleaseError as worse:
+            if not _can_ask(common):
+                raise
             if not still_working.confirm("Propose and sign it anyway?"):
                 is_new = not str(changes["release"]).startswith("v")
                 advice = ": `p2pnet prune` deletes the release that was made" if is_new else ""
                 raise UsageError(f"nothing was signed{advice}") from None
             if changes["release"] in ("best", "latest"):  # training may have gone on
-                changes["release"] = worse.step or "latest"
+                changes["release"] = worse.comparison["step"] or "latest"
             return dict(send(compare=False, **changes | {"validation": ()}))
 
     with common.connect() as client:
         if compare_only:
             _compare_only(common, compare, partial(client.propose, charter_id, **changes))
             return
-        if is_interactive() and not common.as_json:
+        if _can_ask(common):
             others, me = client.proposals(charter_id), client.owner().peer_id
             if changes["add_data"] or changes["remove_data"]:
                 others = [each for each in others if me not in each["accumulates_for"]]
@@ -293,9 +298,10 @@ def sign(
     def act(given: Sequence[str]) -> dict[str, Any]:
         send = partial(client.sign, proposal, charter_id, fingerprints=given)
         try:
-            shown = compare and shown_comparison(common)
-            return dict(send(validation=validation, compare=shown))
+            return dict(send(validation=validation, compare=compare and show_comparison))
         except WorseReleaseError:
+            if not _can_ask(common):
+                raise
             show()
             if not still_working.confirm("Sign it anyway?"):
                 raise UsageError("nothing was signed: `p2pnet object` tells the others") from None
@@ -321,7 +327,7 @@ def sign(
             call = partial(client.sign, proposal, charter_id, validation=validation)
             _compare_only(common, compare, call)
             return
-        if is_interactive() and not common.as_json and (found := chosen()):
+        if _can_ask(common) and (found := chosen()):
             _confirm_displacing(found["displaces"], "Sign")
         row = confirmed(act, fingerprints, as_json=common.as_json, before_asking=show)
         client.choose_charter(row["charter"])

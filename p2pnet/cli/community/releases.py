@@ -11,7 +11,6 @@ import click
 from p2pnet.base.clock import date_text
 from p2pnet.base.text import listed, printable
 from p2pnet.cli.community.charter import charter_option
-from p2pnet.cli.fingerprints import is_interactive
 from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.community.charters.charter_text import score_text
 
@@ -112,7 +111,8 @@ def comparison_options(command: Callable[..., T]) -> Callable[..., T]:
     """Adds --validate and --no-compare."""
     command = click.option(
         "--compare/--no-compare", default=True,
-        help="Compare a new release with the current one, and ask on a terminal if it is worse.",
+        help="Compare a new release with the current one, and stop if it is clearly worse. "
+        "--no-compare releases it anyway.",
     )(command)  # fmt: skip
     return click.option(
         "--validate", "validation", multiple=True, metavar="DATA",
@@ -121,28 +121,13 @@ def comparison_options(command: Callable[..., T]) -> Callable[..., T]:
     )(command)  # fmt: skip
 
 
-class WorseReleaseError(Exception):
-    """Interrupts a command before it signs, so that the main thread can ask the user."""
-
-    def __init__(self, step: int) -> None:
-        self.step = step
-
-
-def shown_comparison(common: CommonOptions) -> Callable[[Mapping[str, Any]], None]:
-    """Returns a function that prints a comparison, and on a terminal raises WorseReleaseError."""
-
-    def show(row: Mapping[str, Any]) -> None:
-        click.echo("\n".join(map(printable, _comparison_text(row))), err=True)
-        # A task with held-out data need not be learned word for word.
-        is_unproven = row["replies"] and row["replies"]["learned_little"] and not row["samples"]
-        if (row["worse_than"] or is_unproven) and not common.as_json and is_interactive():
-            raise WorseReleaseError(row["step"])
-
-    return show
+def show_comparison(row: Mapping[str, Any]) -> None:
+    """Prints a release's comparison on stderr."""
+    click.echo("\n".join(map(printable, _comparison_text(row))), err=True)
 
 
 def _comparison_text(row: Mapping[str, Any]) -> Iterator[str]:
-    from p2pnet.api.community.release_comparison import warnings_of
+    from p2pnet.community.releases.release_verdict import warnings_of
     from p2pnet.training.quality.comparison_text import comparison_lines
 
     if row["samples"]:
@@ -152,8 +137,5 @@ def _comparison_text(row: Mapping[str, Any]) -> Iterator[str]:
             yield f"    {role}  {score_text(row[key], 6)}  {row[key]['name']}"
     if row["replies"]:
         yield from comparison_lines(row["replies"])
-    if row["problem"]:
-        what = "on held-out data" if row["replies"] else "with the current release or its base"
-        yield f"warning: it is not compared {what}: {row['problem']}"
     for warning in warnings_of(row):
         yield f"warning: {warning}"

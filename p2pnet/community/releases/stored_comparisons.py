@@ -20,6 +20,7 @@ from p2pnet.data.arrays import Samples
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.records.service import Service
 from p2pnet.training.quality.comparison_text import (
+    CHAT,
     QUESTION_KINDS,
     TASK_ROWS,
     summary_text,
@@ -79,7 +80,7 @@ def comparison_json(comparison: Comparison) -> dict[str, Any] | None:
         if kind == TASK_ROWS and not (counts.asked and 0 <= counts.after <= counts.asked):
             return None
         row[kind] = counts.to_json()
-    reasons = kinds if drift is None else [*kinds, "drift"]
+    reasons = [*kinds, CHAT] if drift is None else [*kinds, CHAT, "drift"]
     if not (math.isfinite(drift or 0.0) and set(comparison.worse) <= set(reasons)):
         return None
     return row | {"text": summary_text(row)}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
@@ -23,6 +23,7 @@ from p2pnet.dashboard.governing.files import Files
 from p2pnet.dashboard.local_view import pick
 from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.data.references import with_choice
+from p2pnet.errors import WorseReleaseError
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.fine_tuning import USUAL_ADAPTER
 
@@ -87,6 +88,14 @@ def _flags(**values: object) -> list[str]:
 
 def _outcome(proposal: Mapping[str, Any]) -> Result:
     return pick(proposal, "stage missing") | {"number": proposal.get("release_number")}
+
+
+async def _unless_worse(signing: Awaitable[Mapping[str, Any]]) -> Result:
+    """The outcome, or else the comparison that has stopped a release."""
+    try:
+        return _outcome(await signing)
+    except WorseReleaseError as error:
+        return {"stopped_by": comparison_of(error.comparison)}
 
 
 # The community and its model
@@ -303,24 +312,28 @@ class Compare(Action):
 
     async def run(self, client: AsyncClient) -> Result:
         compared = await client.propose(release=self.release, of=self.model, compare_only=True)
-        return comparison_of(compared)
+        return comparison_of(compared["comparison"]) | pick(compared, "name step")
 
 
 class Release(Action):
-    """Releases the step that was compared, or goes back to a release or an imported model."""
+    """Releases a step, or switches to an earlier release or an imported model.
+
+    The page turns `compare` off once it has shown the comparison, as it does for `Sign`.
+    """
 
     signs = True
     release: Count | Annotated[str, Field(pattern=r"^(latest|v[0-9]{1,9})$")]
     model: Name = ""
     why: Text = ""
+    compare: bool = True
 
     def command(self) -> list[str]:
         flags = _flags(release=self.release, of=self.model, why=self.why)
-        return ["propose", *flags, "--no-compare"]
+        return ["propose", *flags, *([] if self.compare else ["--no-compare"])]
 
     async def run(self, client: AsyncClient) -> Result:
-        return _outcome(
-            await client.propose(release=self.release, of=self.model, why=self.why, compare=False)
+        return await _unless_worse(
+            client.propose(release=self.release, of=self.model, why=self.why, compare=self.compare)
         )
 
 
@@ -333,7 +346,8 @@ class CompareProposal(Action):
         return ["sign", self.proposal, "--compare-only"]
 
     async def run(self, client: AsyncClient) -> Result:
-        return comparison_of(await client.sign(self.proposal, compare_only=True))
+        compared = await client.sign(self.proposal, compare_only=True)
+        return comparison_of(compared["comparison"]) | pick(compared, "name step")
 
 
 class Sign(Action):
@@ -342,14 +356,16 @@ class Sign(Action):
     signs = True
     proposal: Id
     fingerprints: Text = ""
+    compare: bool = True
 
     def command(self) -> list[str]:
         flags = (word for each in self._confirmed() for word in ("--fingerprint", each))
-        return ["sign", self.proposal, *flags, "--no-compare"]
+        return ["sign", self.proposal, *flags, *([] if self.compare else ["--no-compare"])]
 
     async def run(self, client: AsyncClient) -> Result:
-        confirmed = self._confirmed()
-        return _outcome(await client.sign(self.proposal, fingerprints=confirmed, compare=False))
+        return await _unless_worse(
+            client.sign(self.proposal, fingerprints=self._confirmed(), compare=self.compare)
+        )
 
     def _confirmed(self) -> tuple[str, ...]:
         return tuple(filter(None, map(str.strip, self.fingerprints.split(","))))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from p2pnet.api.community.release_comparison import warnings_of
 from p2pnet.community.charters.charter_text import score_text
+from p2pnet.community.releases.release_verdict import warnings_of
 from p2pnet.dashboard.local_view import pick
 from p2pnet.training.quality.comparison_text import (
     kinds_asked,
@@ -16,14 +16,14 @@ from p2pnet.training.quality.comparison_text import (
 )
 
 
-def comparison_of(compared: Mapping[str, Any]) -> dict[str, Any]:
-    """Describes the result of `propose` or `sign` with `compare_only`."""
-    shown = pick(compared, "name step") | {"against": "", "counts": [], "changes": [], "notes": []}
-    if (row := compared["comparison"]) is None:
+def comparison_of(row: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Describes the `comparison` in a result of `propose` or `sign`."""
+    shown: dict[str, Any] = {"against": "", "counts": [], "changes": [], "notes": []}
+    if row is None:
         return shown | {"warnings": ["there is no earlier model to compare it with"]}
+    if row["current"]:
+        shown["against"] = row["current"]["name"]
     warnings = list(warnings_of(row))
-    if row["problem"]:
-        warnings.append(f"the comparison is incomplete: {row['problem']}")
     scored = (row[role] for role in ("candidate", "current", "base") if row["samples"])
     notes = [f"{each['name']} on {row['data']}: {score_text(each)}." for each in scored if each]
     if replies := row["replies"]:

@@ -19,13 +19,13 @@ let shownId = null;  // or else the run that it shows
 let choices = {};  // of the last form, by field
 
 const formOf = ({kind, subject, values}) => FORMS[kind](subject, values);
-const isComparison = run => run.kind.startsWith("compare");
+const comparisonOf = ({kind, result}) => kind.startsWith("compare") ? result : result?.stopped_by;
 const post = (path, body) => readAsOwner(`governing/${path}`, {method: "POST", body: JSON.stringify(body)});
 export const commandOf = async (kind, values) => (await post(`commands/${kind}`, {values})).command;
 
 function isCurrentComparison(run) {
   const current = part("community", "decisions")?.releases.find(release => release.current);
-  return isComparison(run) && run.state == "done" && (!current || current.name == run.result.against);
+  return !!comparisonOf(run) && (!current || current.name == comparisonOf(run).against);
 }
 
 /** Whether a notice at the top already says what comes next. */
@@ -52,7 +52,8 @@ function displacedBy({kind, values}) {
 
 function showForm(wanted) {
   [draft, shownId] = [wanted, null];
-  const form = formOf(draft), fields = (form.fields ?? []).filter(Boolean), {compared} = draft;
+  const form = formOf(draft), {compared} = draft;
+  const fields = (form.fields ?? []).filter(field => field && !(compared && field.name == "compare"));
   const displaced = displacedBy(draft).map(title => `If this is decided, ${title} must be proposed again`);
   const hasWarnings = !!compared?.result.warnings.length;
   const rowOf = field => inputFor(field, draft.values[field.name], choices[field.name]);
@@ -120,6 +121,7 @@ const warningsOf = run => run.warnings.filter(text => !run.result?.warnings?.inc
 
 function statusOf(run) {
   const form = formOf(run);
+  if (run.result?.stopped_by) return "Nothing was signed, since that model is clearly worse.";
   return run.state == "done" ? form.done(run.result) : run.state == "failed" ? `${form.doing} failed.` : `${form.doing}…`;
 }
 
@@ -142,12 +144,17 @@ function showRun(run) {
   drawActions();
 }
 
+/** The form that shows a comparison, and signs without another unless a release came between. */
+function formAfter(run) {
+  const {kind, subject, values, result} = run, compared = {...run, result: comparisonOf(run)};
+  const next = kind == "compare" ? {kind: "release", subject, values: {model: values.model, release: result.step}}
+    : kind == "compare-proposal" ? {kind: "sign", subject: `release ${subject}`, values} : {kind, subject, values};
+  return {...next, values: {...next.values, compare: !result.stopped_by && !isCurrentComparison(run)}, compared};
+}
+
 function drawRun(run) {
   const form = formOf(run), {state, result, subject, values} = run;
-  if (state == "done" && isComparison(run)) {
-    return showForm(values.proposal ? {kind: "sign", subject: `release ${subject}`, values, compared: run}
-      : {kind: "release", subject, values: {model: values.model, release: result.step}, compared: run});
-  }
+  if (comparisonOf(run)) return showForm(formAfter(run));
   setText($("action-about"), (state == "running" && form.meanwhile) || "");
   setText($("action-status"), statusOf(run));
   $("action-status").className = `status ${state}`;

@@ -3,7 +3,7 @@
 import {$, copyOf, date, drawNote, hue, isGone, me, name, ownNetworks, part, percent, plural, reconcile, setButtons, setCode, setText, view} from "./common.js";
 import {isBusy} from "./actions.js";
 import {drawMachines, inviteButton, privateButton} from "./machines.js";
-import {drawModels, needsModel} from "./models.js";
+import {changeModelButton, drawModels, needsModel} from "./models.js";
 import {isGovernor, owner} from "./owner.js";
 import {awaitsMe, candidates, compareButton, decisions, downloadButton, drawProposals, drawReleases, score, titleOf} from "./releases.js";
 import {drawData, offerText, reviewButton, waiting} from "./review.js";
@@ -80,7 +80,7 @@ function drawModel(community, releases) {
   setText($("model-name"), latest ? titleOf(latest) : (releases ? "No release yet" : ""));
   drawNote("model-note", "decisions", releases, latest ? `The current release, of ${date(latest.proposed_at_ms)}. ${score(latest)}`
     : own?.length == 0 ? "A governor must first choose a model." : base && `Until the first one, members use the imported model, ${base}.`);
-  setButtons($("model-buttons"), [latest && downloadButton(latest)]);
+  setButtons($("model-buttons"), [latest && downloadButton(latest), changeModelButton()]);
   const commands = !latest || !networks.length ? [] : [
     community.infer == "anyone" && (canChat() ? `p2pnet chat ${word}` : `p2pnet evaluate ${word} --data DATA`),
     community.export == "anyone" && `p2pnet export ${word} --output model.${canChat() ? "gguf" : "safetensors"}`,

@@ -9,7 +9,7 @@ export function drawComparison(comparison) {
   if (!comparison) return;
   const {against, counts, changes, warnings, notes} = comparison;
   setLines($("comparison-warnings"), "p", warnings.map(warning => `Warning: ${warning}.`));
-  setText($("comparison-against"), against && `Right replies, compared with ${against}:`);
+  setText($("comparison-against"), counts.length ? `Right replies, compared with ${against}:` : "");
   $("comparison-counts").replaceChildren(...counts.map(countTile));
   $("comparison-changes").replaceChildren(...changes.map(changeItem));
   setLines($("comparison-notes"), "p", notes.map(sentence));

@@ -55,7 +55,7 @@ export const FORMS = {
     doing: `Importing ${subject || "the model"}`, canCancel: true,
     meanwhile: "You can close this page, but keep the node running.",
     done: ({network}) => `The model is ready, under the name ${network}.`,
-    details: () => "Try it under Chat.",
+    details: () => view.community?.mix.length ? "To teach it the accepted data, press “Train” beside it, under Releases." : "Try it under Chat.",
   }),
   export: subject => ({
     title: `Download ${subject}`,
@@ -124,7 +124,8 @@ export const FORMS = {
   } : {
     title: `Switch to ${subject}`,
     about: "All members then use that version. The current one is kept, so you can return to it.",
-    fields: release == "latest" ? [note] : [],
+    fields: [release == "latest" && note, {name: "compare", label: "Compare it with the current release first", isCheckbox: true,
+      hint: "That takes a few minutes. If it is clearly worse, you are asked again."}],
     button: "Switch",
     doing: `Switching to ${subject}`,
     done: decision(() => `Members get ${subject} with their next question.`),
@@ -138,6 +139,7 @@ export const FORMS = {
     }],
     button: "Sign",
     doing: "Checking and signing the proposal",
+    meanwhile: values.compare !== false && "A release is first compared with the current one, which takes a few minutes.",
     done: decision(() => "Signed. The proposal has taken effect."),
   }),
   object: subject => ({

@@ -1,6 +1,6 @@
-// Offers a founder the models that fit the community's trusted nodes.
+// Offers a governor the models that fit the community's trusted nodes.
 
-import {$, isGone, part, setRows, setText, size, view} from "./common.js";
+import {$, isGone, ownNetworks, part, redraw, setRows, setText, size, view} from "./common.js";
 import {openAction, runs} from "./actions.js";
 import {isGovernor} from "./owner.js";
 
@@ -13,6 +13,7 @@ const MODELS = [
 ];
 
 let hasImported = false;  // the model is listed a moment later
+let isChoosing = false;  // another base model
 
 export function needsModel() {
   const states = runs.filter(run => run.kind == "import").map(run => run.state);
@@ -20,9 +21,23 @@ export function needsModel() {
   return isGovernor() && part("community", "networks")?.length === 0 && !hasImported && !states.includes("running");
 }
 
+/** The button that shows or hides the models, once the community has one. */
+export const changeModelButton = () => isGovernor() && ownNetworks().some(network => network.is_language_model) && {
+  label: isChoosing ? "Keep the base model" : "Change the base model",
+  onclick: () => { isChoosing = !isChoosing; redraw(); },
+};
+
+function openImport(subject, values) {
+  const taken = ownNetworks().map(network => network.name);
+  let {name} = values;
+  for (let number = 2; taken.includes(name); number++) name = `${values.name}${number}`;
+  isChoosing = false;
+  openAction("import", subject, {...values, name});
+}
+
 export function drawModels() {
-  $("models-section").hidden = !needsModel();
-  if (!needsModel()) return;
+  $("models-section").hidden = !needsModel() && !isChoosing;
+  if ($("models-section").hidden) return;
   const trusted = (view.members ?? []).filter(({id}) => !isGone(id) && view.community.trusted.some(each => each.id == id));
   const memory = Math.max(0, ...trusted.map(member => member.memory_bytes));
   const fitting = MODELS.filter(model => model.memory <= memory), best = fitting.findLast(model => !model.isSlow);
@@ -31,12 +46,12 @@ export function drawModels() {
     return {
       key: name, name, badges: [model == best && "recommended"],
       details: [model.about, `English. A download of ${model.download}, under the Apache 2.0 licence.`],
-      buttons: [{label: "Choose", style: model == best ? "primary" : "", onclick: () => openAction("import", name, values)}],
+      buttons: [{label: "Choose", style: model == best ? "primary" : "", onclick: () => openImport(name, values)}],
     };
   });
   setRows($("models"), [...offered, {
     key: "other", name: "Another model", details: ["One from Hugging Face, such as a Qwen, Gemma or Llama."],
-    buttons: [{label: "Name a model", onclick: () => openAction("import", "", {name: "base"})}],
+    buttons: [{label: "Name a model", onclick: () => openImport("", {name: "base"})}],
   }]);
   const advice = fitting.length < MODELS.length ? " For a larger model, close other programs and start the node again, or give it more with --memory." : "";
   const who = trusted.every(member => member.me) ? "this machine" : "the largest trusted machine";

@@ -5,7 +5,7 @@ import {openAction} from "./actions.js";
 import {isGovernor, owner} from "./owner.js";
 import {datasetText, reviewButton} from "./review.js";
 import {canChat} from "./tabs.js";
-import {baseModels, jobs} from "./training.js";
+import {baseModels, currentBase, jobs, trainButton} from "./training.js";
 
 export const decisions = () => part("community", "decisions") ?? {};
 export const titleOf = ({number, name}) => number ? `v${number}, ${name}` : name;
@@ -51,7 +51,7 @@ export function downloadButton({number}) {
 
 export function drawReleases() {
   const {releases} = decisions(), current = releases?.find(release => release.current);
-  const switchButton = (label, subject, values) => isGovernor() && {label, onclick: () => openAction("release", subject, values)};
+  const switchButton = (label, subject, values) => isGovernor() && {label, onclick: () => openAction("release", subject, {...values, compare: true})};
   const trained = candidates().map(network => ({
     key: network.id, name: network.name,
     details: [`Trained for ${plural(network.committed_step, "step")}, and not released.`],
@@ -65,7 +65,10 @@ export function drawReleases() {
   }));
   const imported = baseModels().filter(base => current && !releases.some(release => isMadeFrom(release, base))).map(base => ({
     key: base.id, name: base.name, details: ["The imported model, unchanged."],
-    buttons: [switchButton("Roll back", base.name, {release: "latest", model: base.name})],
+    buttons: [
+      base != currentBase() && base.is_language_model && trainButton(base),
+      switchButton(base == currentBase() ? "Roll back" : "Use unchanged", base.name, {release: "latest", model: base.name}),
+    ],
   }));
   setRows($("releases"), [...trained, ...released, ...imported]);
   drawNote("releases-note", "decisions", releases, trained.length || released.length ? "" : "None yet. Governors release a model once it has been trained.");

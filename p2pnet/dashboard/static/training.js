@@ -12,12 +12,19 @@ const WAIT_NAMED_S_MIN = 10;
 export const jobs = () => part("community", "state")?.jobs ?? [];
 export const baseModels = () => ownNetworks().filter(network => !network.trainable && !network.is_release);
 
+/** The imported model that the current release stems from. Adapters have their base's files. */
+export function currentBase() {
+  const current = part("community", "decisions")?.releases.find(release => release.current);
+  const files = ownNetworks().find(({id, name}) => id == current?.of || `${name}-${current?.step}` == current?.name)?.model_files;
+  return baseModels().find(base => base.model_files == files);
+}
+
 /** The button that starts a job, if there is data and a model to train on it. */
-export function trainButton() {
+export function trainButton(base = currentBase()) {
   const bases = baseModels().filter(network => network.is_language_model);
   const models = (bases.length ? bases : ownNetworks().filter(network => network.trainable)).map(network => network.name);
   const weeks = ownNetworks().map(network => +(network.name.match(/^week(\d{1,4})\b/)?.[1] ?? 0));
-  const values = {model: models[0], ...(bases.length && {name: `week${Math.max(...weeks) + 1}`})};
+  const values = {model: models.includes(base?.name) ? base.name : models[0], ...(bases.length && {name: `week${Math.max(...weeks) + 1}`})};
   return isGovernor() && models.length && view.community.mix.length && !jobs().length
     && {label: "Train", onclick: () => openAction("train", "", values, {model: models})};
 }

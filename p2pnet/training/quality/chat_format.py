@@ -10,17 +10,23 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.data.token_samples import Sample
 from p2pnet.errors import UsageError
+from p2pnet.language.data.records import Conversation
+from p2pnet.language.data.whole_samples import RecordEncoder
 from p2pnet.language.text.question_keys import question_key
+from p2pnet.language.text.reasoning import with_reasoning_apart
 from p2pnet.language.text.tokenizer import Tokenizer
 
 REPLIES_READ_MAX = 8  # of a sample, since each one's example has all tokens before it
+_CONVERTED_TOKENS_MAX = 1 << 20
 _SYSTEM, _QUESTION, _REPLY = "SYSTEM7f3a", "QUESTION7f3a", "REPLY7f3a"  # in no template
 _ROLES = {_SYSTEM: "system", _QUESTION: "user", _REPLY: "assistant"}
 _DATE = r"(?:\d\d? [A-Z][a-z]+ \d{4}|[A-Z][a-z]+ \d\d?, \d{4}|\d{4}-\d\d-\d\d)"
@@ -34,6 +40,7 @@ class Example(NamedTuple):
         preamble: the template's text before the first question, with any system prompt.
         question: the user's last turn.
         key: is equal for the same turns, however they were typed.
+        original: if it was converted from another model's tokens, that example and its format.
     """
 
     prompt: list[int]
@@ -41,6 +48,7 @@ class Example(NamedTuple):
     preamble: str
     question: str
     key: str
+    original: tuple[Example, ChatFormat] | None = None
 
     def sample(self) -> Sample:
         """The tokens, with those of the reply as targets."""
@@ -57,6 +65,7 @@ class ChatFormat:
         opening, closing: before and after any question.
         system_end: matches the end of a system prompt, if that is put into a user's turn.
         date_labels: before the dates that the template writes, such as today's.
+        around_system, around_reply: before and after a system prompt, and an earlier reply.
     """
 
     tokenizer: Tokenizer
@@ -66,6 +75,8 @@ class ChatFormat:
     closing: str
     system_end: re.Pattern[str] | None
     date_labels: frozenset[str]
+    around_system: tuple[str, str]
+    around_reply: tuple[str, str]
 
     @classmethod
     def of(cls, tokenizer: Tokenizer) -> ChatFormat | None:
@@ -80,14 +91,15 @@ class ChatFormat:
             return None
 
         instructed = _probe(tokenizer, _SYSTEM, _QUESTION).partition(_QUESTION)[0]
-        after_system, system_end = instructed.partition(_SYSTEM)[2], None
+        (before_system, _, after_system), system_end = instructed.partition(_SYSTEM), None
         if (shared := _common_end(tokenizer, opening, after_system)).strip():
             opening = shared
         elif after_system:
             # A space alone ends every word, so it counts only after a sentence.
             system_end = re.compile(r"[.!?] " if after_system == " " else re.escape(after_system))
         labels = frozenset(_LABELLED_DATE.findall(preamble) + _LABELLED_DATE.findall(instructed))
-        return cls(tokenizer, preamble, ending, opening, closing, system_end, labels)
+        around = (before_system, after_system), between.partition(_REPLY)[::2]
+        return cls(tokenizer, preamble, ending, opening, closing, system_end, labels, *around)
 
     def example(self, prompt: list[int], reply: list[int]) -> Example | None:
         """None unless the prompt has a user's turn."""
@@ -125,6 +137,57 @@ class ChatFormat:
             for start, end in replies[-REPLIES_READ_MAX:]:
                 found.append(self.example(tokens[:start].tolist(), tokens[start:end].tolist()))
         return list(filter(None, found))
+
+    def messages(self, example: Example) -> list[dict[str, str]]:
+        """An example as text: the conversation that the template has turned into its tokens."""
+        decoder, ends = self.tokenizer.reply_decoder(example.prompt), self.tokenizer.ends
+        pieces = [decoder.feed(token) for token in example.reply if token not in ends]
+        reply = {"role": "assistant", "content": "".join(pieces) + decoder.finish()}
+        if not (apart := with_reasoning_apart(reply)).get("reasoning_content", "").strip():
+            reply["content"] = apart["content"]
+        turns = self._turns(example.prompt) or [("user", example.question)]
+        return [*({"role": role, "content": text} for role, text in turns), reply]
+
+    def _turns(self, prompt: list[int]) -> list[tuple[str, str]]:
+        """Roles and texts; none if the prompt begins unusually, as with a template's settings."""
+        text = self._without_own_dates(self.spelled(prompt)).rpartition(self.closing)[0]
+        preamble, before, after = map(self._without_own_dates, (self.preamble, *self.around_system))
+        turns = []
+        if text.startswith(preamble):
+            text = text.removeprefix(preamble)
+        elif after and text.startswith(before) and after in text.removeprefix(before):
+            system, _, text = text.removeprefix(before).partition(after)
+            turns.append(("system", system))
+        else:
+            return []
+        before, after = self.around_reply
+        *earlier, question = text.split(after) if after else [text]
+        for exchange in earlier:
+            turns += zip(("user", "assistant"), exchange.split(before, 1), strict=False)
+        return [*turns, ("user", question)]
+
+    def converted(self, example: Example, source: ChatFormat) -> Example | None:
+        """Another model's example, as this one would be trained on it; None if it cannot be."""
+        example, source = example.original or (example, source)
+        if self._is_like(source):
+            return example
+        messages, today = source.messages(example), datetime.fromtimestamp(wall_ms() // 1000, UTC)
+        encoder = RecordEncoder(self.tokenizer, _CONVERTED_TOKENS_MAX, today)
+        try:
+            samples = encoder.samples_of(Conversation(messages, [len(messages) - 1]))
+        except UsageError:
+            return None
+        found = self.examples(
+            Sample(np.array(each.tokens), np.array(each.mask)) for each in samples
+        )
+        return found[-1]._replace(original=(example, source)) if found else None
+
+    def _is_like(self, other: ChatFormat) -> bool:
+        mine, its = (
+            (each.tokenizer.vocabulary_id, each.preamble, each.ending, each.around_reply)
+            for each in (self, other)
+        )
+        return mine == its
 
     def prompt_for(self, question: str) -> list[int]:
         """The prompt of a single question, as a chat sends it."""

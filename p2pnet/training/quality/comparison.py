@@ -54,19 +54,21 @@ async def compare_replies(
     """Returns what `p2pnet evaluate --against --json` prints. Raises RemoteError.
 
     Args:
-        earlier, taught: what `old` and `new` were trained on, in the tokens of `new`.
+        earlier, taught: what `old` and `new` were trained on, in the tokens of `new`. Each
+            model is asked their text, in its own vocabulary and chat template.
     """
     share = _question_share(old, new)
     has_same_tokens = old.chat.tokenizer.vocabulary_id == new.chat.tokenizer.vocabulary_id
     questions = ordinary_questions()
-    totals, examples = {"ordinary": len(questions)}, {}
+    totals, examples, for_old = {"ordinary": len(questions)}, {}, {}
     questions = questions[: round(share * len(questions))]
-    for kind, known in _by_kind(earlier, taught).items():
-        examples[kind] = _some(_readable(known, old, new), share) if has_same_tokens else []
+    for kind, known in _by_kind(earlier, taught, new.chat).items():
+        pairs = await asyncio.to_thread(_some, known, old, new, share)
+        for_old[kind], examples[kind] = [each for each, _ in pairs], [each for _, each in pairs]
         totals[kind] = len(known)
 
-    before = await _ask(old, questions, examples, may_give_up=True)
-    await _add_wrong_replies(old, examples["new"], before["new"])
+    before = await _ask(old, questions, for_old, may_give_up=True)
+    await _add_wrong_replies(old, for_old["new"], before["new"])
     written = await _conversations(old, [*earlier, *taught]) if has_same_tokens else []
     written = _readable(written, old, new)
     old_loss = await _loss(old, written)
@@ -74,7 +76,7 @@ async def compare_replies(
     skipped = questions[len(before["ordinary"]) :]
     after = await _ask(new, questions, examples, may_give_up=bool(skipped))
     new_loss = await _loss(new, written)
-    changes = [row async for row in _changed_examples(new, examples, before, after)]
+    changes = [row async for row in _changed_examples(old, new, examples, before, after)]
     if skipped and len(after["ordinary"]) == len(questions):  # rare, so it may be loaded again
         before["ordinary"] += await _answers(old, skipped)
     changes += _changed_answers(old, new, questions, before["ordinary"], after["ordinary"])
@@ -86,6 +88,7 @@ async def compare_replies(
     is_worse = {
         "ordinary": ordinary.has_lost_many and ordinary.p_value < SIGNIFICANCE,
         "earlier": counts["earlier"].has_lost_many,
+        "new": counts["new"].has_lost_many,  # `old` may know them from data that has expired
         "drift": drift is not None and drift > DRIFT_MAX,
     }
     return {
@@ -108,23 +111,31 @@ def _question_share(*models: ChatModel) -> float:
     return min(1.0, max(QUESTION_SHARE_MIN, FULL_COMPARISON_PARAMETERS / parameters))
 
 
-def _by_kind(earlier: Sequence[Example], taught: Sequence[Example]) -> dict[str, list[Example]]:
+def _by_kind(
+    earlier: Sequence[Example], taught: Sequence[Example], chat: ChatFormat
+) -> dict[str, list[Example]]:
     """A question whose reply was corrected again counts as new."""
-    replies = {each.key: each.reply for each in earlier}
-    new = {each.key: each for each in taught if replies.get(each.key) != each.reply}
+    replies = {each.key: chat.text(each.reply).strip() for each in earlier}
+    new = {
+        each.key: each for each in taught if replies.get(each.key) != chat.text(each.reply).strip()
+    }
     return {"new": [*new.values()], "earlier": [each for each in earlier if each.key not in new]}
 
 
-def _some(examples: Sequence[Example], share: float) -> list[Example]:
-    """A random choice that is the same for every governor."""
-    chosen: list[Example] = []
+def _some(
+    examples: Sequence[Example], old: ChatModel, new: ChatModel, share: float
+) -> list[tuple[Example, Example]]:
+    """A random choice that is the same for every governor, in the tokens of each model."""
+    chosen: list[tuple[Example, Example]] = []
     tokens = 0
     for example in random.Random(0).sample(examples, len(examples)):
         spent = max(len(chosen) / EXAMPLES_ASKED_MAX, tokens / EXAMPLE_TOKENS_ASKED_MAX)
         if spent >= share and len(chosen) >= EXAMPLES_ASKED_MIN:
             break
-        chosen.append(example)
-        tokens += len(example.prompt) + len(example.reply)
+        for_old = old.chat.converted(example, new.chat)
+        if for_old and (old.can_read(for_old) or new.can_read(example)):
+            chosen.append((for_old, example))
+            tokens += len(example.prompt) + len(example.reply)
     return chosen
 
 
@@ -185,7 +196,9 @@ async def _knows(model: ChatModel, examples: Sequence[Example], kind: str) -> li
 
     async def knows(example: Example) -> _Result:
         request = "mistakes", example.prompt, example.reply
-        is_right = not await model.replies.get(request, partial(mistakes, example))
+        is_right = model.can_read(example) and not await model.replies.get(
+            request, partial(mistakes, example)
+        )
         return _Result(is_right, answer_in(model.chat, example) if is_right else None)
 
     what = f"asking {model.graph.name} the {kind} examples"
@@ -222,7 +235,11 @@ async def _loss(model: ChatModel, conversations: Sequence[Example]) -> float:
 
 
 async def _changed_examples(
-    new: ChatModel, examples: Mapping[str, Sequence[Example]], before: _Results, after: _Results
+    old: ChatModel,
+    new: ChatModel,
+    examples: Mapping[str, Sequence[Example]],
+    before: _Results,
+    after: _Results,
 ) -> AsyncIterator[dict[str, str]]:
     for change, kind in (("learned", "new"), ("forgotten", "earlier")):
         for number in _changed(before[kind], after[kind], to_right=change == "learned"):
@@ -232,7 +249,7 @@ async def _changed_examples(
             yield {
                 "kind": change,
                 "question": example.question[:_QUESTION_CHARS_SHOWN],
-                "before": _shown(new.chat, before[kind][number].reply),
+                "before": _shown(old.chat, before[kind][number].reply),
                 "after": _shown(new.chat, reply),
             }
 

@@ -1,4 +1,4 @@
-"""Puts the result of `compare_replies` into words. Sans-I/O."""
+"""Says what the result of `compare_replies` means. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from p2pnet.training.tasks.exact_match import wilson_interval
 Comparison = Mapping[str, Any]
 
 LEARNED_SHARE_MIN = 0.5  # of the new examples
+FORGOTTEN_SHARE_MAX = 0.25  # of the examples that were right, however few those are
 QUESTION_KINDS = {
     "new": "new examples",
     "earlier": "earlier examples",
     "ordinary": "ordinary questions",
 }
 TASK_ROWS = "held_out"  # a kind that only the comparison of a task's release has
+CHAT = "chat"  # a reason in `worse`: a task's model would replace a chat model
 _TITLES = {TASK_ROWS: "held-out rows", **QUESTION_KINDS}
 
 
@@ -82,8 +84,25 @@ def remarks(row: Comparison) -> Iterator[str]:
         yield "The model is large, so it got fewer questions, and a small loss may go unnoticed."
     if not (row["ordinary"]["before"] or row["ordinary"]["after"]):
         yield "Neither model answers the easiest ordinary questions, so the rest were left out."
+    if has_unasked_examples(row):
+        yield "No example fits either model's context, so none was asked."
     if row["drift"] is None:
-        yield "Examples and drift need models with the same vocabulary, and room in their context."
+        yield "Drift needs models with the same vocabulary, and room in their context."
+
+
+def has_unasked_examples(row: Comparison) -> bool:
+    """Whether the models were taught examples, of which they were asked none."""
+    kinds = row["new"], row["earlier"]
+    return any(each["total"] for each in kinds) and not any(each["asked"] for each in kinds)
+
+
+def shows_nothing(row: Comparison) -> bool:
+    """Whether no question could have told the models apart, or their examples were left out."""
+    ordinary = row["ordinary"]
+    is_only_ordinary = list(kinds_asked(row)) in ([], ["ordinary"])
+    return is_only_ordinary and (
+        has_unasked_examples(row) or not (ordinary["before"] or ordinary["after"])
+    )
 
 
 def has_learned_little(new: Comparison) -> bool:
@@ -100,15 +119,17 @@ def reply_warnings(row: Comparison) -> Iterator[str]:
             "held-out data instead"
         )
     if row["worse"]:
-        yield _worse_text(row)
+        yield worse_text(row)
 
 
-def _worse_text(row: Comparison) -> str:
+def worse_text(row: Comparison) -> str:
     """Why a model is worse."""
     reasons = []
     for reason in row["worse"]:
         if reason == "drift":
             reasons.append(f"its replies on other subjects changed much (drift {row[reason]:.2f})")
+        elif reason == CHAT:
+            reasons.append("it only does a task, and no longer chats")
         else:
             counts, title = row[reason], _TITLES[reason]
             reasons.append(f"it has {counts['after']} {title} right instead of {counts['before']}")
@@ -127,10 +148,22 @@ def summary_text(row: Comparison) -> str:
 
 
 def _verdict(row: Comparison) -> str:
-    """Drift shows a change, which may be meant."""
-    if row["worse"] == [TASK_ROWS] and may_be_chance(TASK_ROWS, row[TASK_ROWS]):
-        return "may be worse"
-    return "may be worse" if row["worse"] == ["drift"] else "is worse"
+    return "is worse" if is_clearly_worse(row) else "may be worse"
+
+
+def is_clearly_worse(row: Comparison) -> bool:
+    """Whether a reason in `worse` is neither chance nor drift, a change that may be meant."""
+    counted = (reason for reason in row["worse"] if reason in _TITLES)
+    return CHAT in row["worse"] or any(_is_clear_loss(kind, row[kind]) for kind in counted)
+
+
+def _is_clear_loss(kind: str, counts: Comparison) -> bool:
+    """A test needs six examples. Training again may miss one of a few by a word, but not many."""
+    if counts["p_value"] < SIGNIFICANCE:
+        return True
+    lost = counts["before"] - counts["after"]
+    is_many = lost > 1 and lost > FORGOTTEN_SHARE_MAX * counts["before"]
+    return is_many and not may_be_chance(kind, counts)
 
 
 def _one_line(text: str) -> str:

@@ -1,14 +1,16 @@
-"""Counts the questions that one model gains and loses against another. Sans-I/O."""
+"""Paired tests of two models: on the questions that they get right, and on losses. Sans-I/O."""
 
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
 
 SIGNIFICANCE = 0.05
 LOST_SHARE_MAX = 0.1  # of the right answers; any training changes a few
 EXACT_TEST_CHANGES_MAX = 2000
+_T_QUANTILE_TERMS = 1.960, 2.372, 2.823, 2.556, 1.590
 
 
 class PairedCounts(NamedTuple):
@@ -47,3 +49,13 @@ class PairedCounts(NamedTuple):
     def to_json(self) -> dict[str, float]:
         """The counts as `--json` prints them."""
         return self._asdict() | {"after": self.after, "p_value": self.p_value}
+
+
+def is_significant(differences: Sequence[float]) -> bool:
+    """Whether their mean differs from 0 by more than chance: a paired t-test, two-sided."""
+    if (freedom := len(differences) - 1) < 1:
+        return False
+    # Student's quantile for `SIGNIFICANCE` (Abramowitz and Stegun, 26.7.5).
+    quantile = math.fsum(term / freedom**power for power, term in enumerate(_T_QUANTILE_TERMS))
+    error = statistics.stdev(differences) / math.sqrt(len(differences))
+    return abs(statistics.fmean(differences)) > quantile * error

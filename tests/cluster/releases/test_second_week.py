@@ -181,7 +181,9 @@ def outage(week: Week) -> None:
 def third_generation(week: Week) -> None:
     week.train("atlas", "third", f"--epochs 3 --data {week.folder}/nonsense.jsonl")
     week.updates("third")
-    assert "worse" in week.ann.type("p2pnet propose --release latest --of third")
+    stopped = week.ann.attempt("p2pnet propose --release latest --of third")
+    assert (stopped.rc, "To release it anyway" in stopped.err) == (1, True)
+    week.ann.type("p2pnet propose --release latest --of third --no-compare")
     week.dan.sees("Release: v3")
 
 

@@ -84,7 +84,7 @@ async def generation(club: Club, name: str, lr: float) -> AsyncNetwork:
 
 async def release(club: Club, name: str, lr: float) -> dict[str, Any]:
     await generation(club, name, lr)
-    return await club.founder.propose(release="latest", of=name)
+    return await club.founder.propose(release="latest", of=name, compare=False)
 
 
 async def hosted(club: Club) -> set[str]:
