@@ -19,7 +19,7 @@ from released_models import trained
 
 from p2pnet.cli.node.license_report import LicenseReport
 from p2pnet.client.session import Session
-from p2pnet.community.releases import training_summary
+from p2pnet.community.releases import card_writer
 from p2pnet.dashboard.page.snapshot import _provenance
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.http_api.access import Access
@@ -125,7 +125,7 @@ async def test_published_files_still_verify(
         await club.decide(release=STEP, of=adapter.name)
         release = await club.eve.network(club.charter)
 
-        with mock.patch.object(training_summary, "summarize", side_effect=UnreachableError("down")):
+        with mock.patch.object(card_writer, "summarize", side_effect=UnreachableError("down")):
             await release.export(path := tmp_path / "downloaded")
         assert "README.md does not describe the training (down)" in caplog.text
         (path / ".cache/huggingface").mkdir(parents=True)
