@@ -18,6 +18,7 @@ from p2pnet.client import datasets
 from p2pnet.client.withdrawals import withdrawals
 from p2pnet.community.dataset_withdrawal import report_lines
 from p2pnet.dashboard.community_poller import waiting_datasets
+from p2pnet.dashboard.governing.actions import Withdraw
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.language.data.sources import ProgramRecords
 from p2pnet.language.feedback import contributing
@@ -116,6 +117,20 @@ async def test_a_governor_withdraws_for_a_member_and_nobody_else_can(tmp_path: P
         await club.ann.withdraw_data(author=eve)
         assert [row["name"] for row in await club.ann.datasets()] == ["own"]
         assert "nothing to withdraw" in next(report_lines(await club.eve.withdraw_data()))
+
+
+async def test_the_dashboards_button_withdraws_as_its_command_would(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        await club.propose(add_data=[eves := await contribute(club.eve, A, B, C)])
+        await club.eve.register_data("waiting", [SECRET])
+        some, eve = Withdraw(dataset=eves, examples=(0, 2)), club.eve.owner().peer_id
+        assert some.command() == ["data", "withdraw", eves, "--examples", "0,2"]
+        assert "2 examples" in (await some.run(club.eve))["lines"][0]
+        assert await trained(club) == ["b"]
+        everything = Withdraw(dataset=eves, author=eve, everything=True)
+        assert everything.command() == ["data", "withdraw", "--from", eve]
+        await everything.run(club.ann)
+        assert await club.ann.datasets() == []
 
 
 @pytest.mark.parametrize("forgery", ["text", "order", "date"])

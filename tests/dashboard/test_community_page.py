@@ -132,6 +132,34 @@ def test_a_reviewed_dataset_stays_text_and_fits_a_phone(page: browsers.Page) -> 
     assert review.evaluate("it => it.scrollWidth == it.clientWidth")
 
 
+def test_an_author_and_a_governor_can_withdraw_and_nobody_else(page: browsers.Page) -> None:
+    def confirmed() -> Any:
+        with page.expect_request("**/actions/withdraw") as sent:
+            page.locator("#action").get_by_role("button", name="Withdraw").click()
+        return sent.value.post_data_json["values"]
+
+    view = community("plain")
+    view["community/data"]["old"] |= {"author": A, "samples": 2}
+    shown = [{"number": number, "fields": [{"name": "user", "text": "Hi"}]} for number in (0, 1)]
+    summary = {"validation": [], "gaps": []}
+    read = {"contributions/old?start=0": {"total": 2, "summary": summary, "shown": shown}}
+    rows = page.locator("#data")
+    show(page, view, GOVERNOR | read | {"owner": {"key": GONE}})
+    rows.get_by_role("button", name="Read").wait_for()
+    browsers.expect(rows.get_by_role("button", name="Withdraw")).to_have_count(0)
+
+    show(page, view, GOVERNOR | read | {"owner": {"key": A}})
+    rows.get_by_role("button", name="Read").click()
+    page.get_by_label("Withdraw example 2").check()
+    page.get_by_role("button", name="Withdraw 1").click()
+    assert confirmed() == {"dataset": "old", "examples": [1]}
+
+    show(page, view, GOVERNOR)
+    rows.get_by_role("button", name="Withdraw").click()
+    page.get_by_label("Withdraw everything that this person").check()
+    assert confirmed() == {"dataset": "old", "author": A, "everything": True}
+
+
 def test_strangers_text_stays_text_and_fits_a_phone(page: browsers.Page) -> None:
     page.set_viewport_size({"width": 320, "height": 640})
     show(page, community(TEXT))

@@ -86,8 +86,9 @@ async def test_an_action_calls_the_client_with_its_commands_arguments(kind, valu
 
 @on_asyncio
 async def test_training_has_the_commands_defaults_and_can_be_stopped() -> None:
+    others = {"train", "stop", "withdraw"}  # for the last, see community/test_withdrawal.py
     with_files = {"import", "export", "contribute"}  # see governance/test_page_files.py
-    assert {kind for kind, _ in ONE_CALL} | {"train", "stop"} | with_files == set(actions.ACTIONS)
+    assert {kind for kind, _ in ONE_CALL} | others | with_files == set(actions.ACTIONS)
     client, network = recording_client(), AsyncMock(spec=AsyncNetwork)
     client.network.return_value = network.fine_tune.return_value = network
     train = actions.Train(model="smol", name="week1")

@@ -17,6 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, field_validat
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.tasks import cancellable
 from p2pnet.base.units import format_size
+from p2pnet.community.dataset_withdrawal import report_lines
 from p2pnet.dashboard import community_view
 from p2pnet.dashboard.governing.comparison_view import comparison_of
 from p2pnet.dashboard.governing.files import Files
@@ -239,6 +240,27 @@ class Reject(Action):
 
     async def run(self, client: AsyncClient) -> Result:
         return await client.drop_data(self.dataset)
+
+
+class Withdraw(Action):
+    """Takes back some `examples` of a dataset, that dataset, or `everything` of its author."""
+
+    uses_default_charter = False
+    dataset: Id
+    examples: (
+        Annotated[tuple[NonNegativeInt, ...], Field(min_length=1, max_length=100_000)] | None
+    ) = None
+    author: Id | None = None  # unless it is the user
+    everything: bool = False
+
+    def command(self) -> list[str]:
+        flags = _flags(examples=",".join(map(str, self.examples or ())), **{"from": self.author})
+        return ["data", "withdraw", *([] if self.everything else [self.dataset]), *flags]
+
+    async def run(self, client: AsyncClient) -> Result:
+        name = "" if self.everything else self.dataset
+        row = await client.withdraw_data(name, examples=self.examples, author=self.author or "")
+        return {"lines": list(report_lines(row))}
 
 
 class Remove(Action):
@@ -473,6 +495,7 @@ ACTIONS: dict[str, type[Action]] = {
     "contribute": Contribute,
     "accept": Accept,
     "reject": Reject,
+    "withdraw": Withdraw,
     "remove": Remove,
     "train": Train,
     "stop": Stop,

@@ -82,6 +82,15 @@ export const FORMS = {
     doing: `Deleting ${subject}`,
     done: () => "The contribution is deleted.",
   }),
+  withdraw: (subject, {author, examples}) => ({
+    title: `Withdraw ${subject}`,
+    about: `${author ? "Do this if the author asks for it. " : ""}It leaves the training data at once, without a vote, and every machine deletes it. A training that uses it is stopped. This cannot be undone.`,
+    fields: [!examples && {name: "everything", label: `Withdraw everything that ${author ? "this person has" : "I have"} contributed`, isCheckbox: true}],
+    button: "Withdraw", isDangerous: true,
+    doing: `Withdrawing ${subject}`,
+    done: () => "It is withdrawn.",
+    details: ({lines}) => lines.join(" "),
+  }),
   remove: subject => ({
     title: `Remove ${subject}`,
     about: "Later trainings leave it out. Releases that have learned from it stay as they are.",

@@ -36,12 +36,23 @@ export function waiting() {
   return (contributions ?? []).filter(row => !taken.has(row.id));
 }
 
+/** Authors can withdraw their data, and governors that of other members. */
+const canWithdraw = ({author}) => !!owner && (author == owner.key || (isGovernor() && !view.community.governors.some(({id}) => id == author)));
+
+function withdrawButton(id, dataset, examples) {
+  const subject = examples ? `${plural(examples.length, "example")} from ${contributor(dataset)}` : offerText(dataset);
+  return canWithdraw(dataset) && {label: examples ? `Withdraw ${examples.length.toLocaleString()}` : "Withdraw", onclick: () => {
+    $("review").close();
+    openAction("withdraw", subject, {dataset: id, ...(examples && {examples}), ...(dataset.author != owner.key && {author: dataset.author})});
+  }};
+}
+
 /** The button that opens a dataset. Outside the mix, only governors and its author may read one. */
 export function reviewButton(id, isNamed = false) {
   const offered = waiting().find(row => row.id == id), dataset = offered ?? datasetOf(id);
   const isInMix = view.community.mix.some(([each]) => each == id);
   const canDecide = offered && isGovernor(), canChange = isGovernor() && isInMix;
-  return owner && dataset && (isInMix || isGovernor() || dataset.by?.id == me()?.id) && {
+  return owner && dataset && (isInMix || isGovernor() || dataset.author == owner.key) && {
     label: canDecide ? "Review" : isNamed ? `Read ${dataset.name} …${id.slice(-4)}` : "Read",
     onclick: () => openReview({id, ...dataset}, {canDecide, canChange}),
   };
@@ -53,7 +64,7 @@ function rowOf(id, dataset, weight = 1, moreButtons = []) {
     badges: [dataset?.by && dataset.by.id == me()?.id && "you"],
     details: [dataset ? fileText({id, ...dataset}) : dataset === null && "no online trusted node has it",
       dataset?.excerpt_of && "A governor has left out the rest.", weight != 1 && `weight ${weight}`],
-    buttons: [reviewButton(id), ...moreButtons],
+    buttons: [reviewButton(id), ...moreButtons, dataset && withdrawButton(id, dataset)],
   };
 }
 
@@ -90,7 +101,7 @@ async function openReview(row, rights) {
 }
 
 async function offerDecision() {
-  const {row, canDecide, leftOut = [], before} = review, without = [...leftOut].sort((a, b) => a - b), kept = row.samples - without.length;
+  const {row, canDecide, canChange, leftOut = [], before} = review, without = [...leftOut].sort((a, b) => a - b), kept = row.samples - without.length;
   const values = review.values = {dataset: row.id, ...((without.length || before?.size) && {without})};
   const decide = (kind, given) => () => {
     $("review").close();
@@ -99,7 +110,12 @@ async function offerDecision() {
   $("review-add").hidden = !canDecide && !without.length;
   if ($("review-add").hidden) return;
   const label = without.length ? `${canDecide ? "Accept" : "Keep"} ${kept.toLocaleString()} of ${row.samples.toLocaleString()}` : "Accept";
+  const chosen = without.filter(number => !before?.has(number));
+  const withdrawal = chosen.length && withdrawButton(row.id, row, chosen), governs = canDecide || canChange;
+  $("review-command").closest(".terminal").hidden = !governs;
+  if (!governs) return setButtons($("review-buttons"), [withdrawal]);
   setButtons($("review-buttons"), [
+    withdrawal,
     canDecide ? {label: "Reject", onclick: decide("reject", {dataset: row.id})} : !kept && {label: "Remove", onclick: decide("remove", {dataset: row.id})},
     kept && {label, style: "primary", onclick: decide("accept", values)},
   ]);
@@ -140,20 +156,21 @@ function summaryLines(summary) {
 }
 
 function reviewedItem({number, fields, repeats, in_mix, in_validation, is_accepted}) {
-  const {canDecide, canChange, leftOut, before} = review;
+  const {row, canDecide, canChange, leftOut, before} = review;
   const history = before?.has(number) ? ", left out before" : is_accepted ? ", accepted before" : "";
   const item = recordItem(fields, `Example ${number + 1}${history}`, [
     repeats != null && `Duplicate of example ${repeats + 1}.`,
     in_mix && `Duplicate of an example in ${in_mix}.`,
     in_validation && `Overlaps with ${in_validation}.`,
   ]);
-  if (leftOut && (canDecide || canChange)) {
+  if (leftOut && (canDecide || canChange || canWithdraw(row))) {
+    const label = canDecide || canChange ? "Leave out" : "Withdraw";
     const onchange = ({target}) => {
       if (target.checked) leftOut.add(number);
       else leftOut.delete(number);
       offerDecision();
     };
-    item.firstElementChild.append(option({type: "checkbox", checked: leftOut.has(number), ariaLabel: `Leave out example ${number + 1}`, onchange}, "Leave out"));
+    item.firstElementChild.append(option({type: "checkbox", checked: leftOut.has(number), ariaLabel: `${label} example ${number + 1}`, onchange}, label));
   }
   return item;
 }
