@@ -50,6 +50,7 @@ ONE_CALL = [
     ("compare-proposal", {"proposal": "1a2b"}),
     ("sign", {"proposal": "1a2b", "fingerprints": "12-34, 56-78"}),
     ("object", {"proposal": "1a2b", "why": NOTE}),
+    ("withdraw-signature", {"proposal": "1a2b", "why": NOTE}),
     ("invite", {"machines": 3, "name": NOTE, "registered": True}),
     ("make-private", {}),
     ("revoke", {"invitation": "1a2b"}),

@@ -120,7 +120,8 @@ class ProposalMethods(ReleaseMethods):
             add_data, remove_data: instead, in a community: datasets that join or leave its
                 training mix, by name or id. `NAME#weight=W` sets a weight; a file is registered.
                 `NAME#without=2,5` leaves out those examples, also from their author's later data.
-                The proposal includes your open one, if that changes only the mix.
+                The proposal includes your open one, if that changes only the mix. You withdraw from
+                those that it corrects; if nothing else changes, the withdrawn one is returned.
             member_data_bytes: how much a member may store in datasets that are not in the mix.
             host, drop: networks that volunteers start or stop hosting.
             release_key: a PEM file with the public P-256 key that signs exported releases.
@@ -225,7 +226,7 @@ class ProposalMethods(ReleaseMethods):
         return await self._propagate(await with_timeout(work, WEIGHTS_TIMEOUT_S))
 
     async def object_to(self, proposal: str, why: str, charter: str = "") -> dict[str, Any]:
-        """Publishes an objection, as `p2pnet object` does. Returns the updated proposal."""
+        """Objects to a proposal, or withdraws your signature, as `p2pnet object`. Returns it."""
         charter_id = await self._charter_id(charter)
         return await with_timeout(
             charters.oppose(self.session, self.owner(), charter_id, proposal, why)

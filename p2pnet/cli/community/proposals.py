@@ -139,11 +139,13 @@ _PROPOSE_SECTIONS = {
     "--add-data", multiple=True, metavar="DATASET",
     help="Add a registered dataset to the community's training mix, or change its weight with "
     "'NAME#weight=2'; repeatable. 'NAME#without=2,5' leaves out the examples that `data read` "
-    "numbers so, also from that member's later data; 'NAME#without=none' puts them back.",
+    "numbers so, also from that member's later data. 'NAME#without=none' puts all back, and "
+    "'NAME#without=only:2' all others.",
 )  # fmt: skip
 @click.option(
     "--remove-data", multiple=True, metavar="DATASET",
-    help="Remove a dataset from the community's training mix; repeatable.",
+    help="Remove a dataset from the community's training mix, or from your open proposal; "
+    "repeatable.",
 )  # fmt: skip
 @click.option(
     "--member-data", "member_data_bytes", type=Parsed("size", parse_size), metavar="SIZE",
@@ -252,8 +254,8 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
 
     JSON: a list of {"id", "charter", "name", "decision", "stage", "proposed_at_ms", "lapses_at_ms",
     "proposer", "why", "signatures", "missing", "objections", "changes", "warnings"}. `stage` is
-    open, decided, rejected, overtaken or lapsed. `missing` describes the signatures that are still
-    needed. `warnings` are as for `charter show`, about the terms that it changes.
+    open, decided, rejected, withdrawn, overtaken or lapsed. `missing` describes the signatures that
+    are still needed. `warnings` are as for `charter show`, about the terms that it changes.
     `objections` has each objecting governor's reason. In a community, `data` has the datasets that
     it adds, by id, as for `p2pnet data`; null if no trusted node has one. `names` has machine
     names by key. `migrates` says whether the networks must move; the last signer then gets
@@ -289,7 +291,7 @@ def sign(
     charter_id: str,
     common: CommonOptions,
 ) -> None:
-    """Sign a proposal, as a governor; by default the only open one. This cannot be withdrawn.
+    """Sign a proposal, as a governor; by default the only open one.
 
     A release's weights are downloaded, verified and compared first. A community's new trusted nodes
     and governors must be confirmed by their fingerprints. JSON: as for `propose`.
@@ -343,10 +345,10 @@ def sign(
 @charter_option
 @client_options
 def object_(proposal: str, why: str, charter_id: str, common: CommonOptions) -> None:
-    """Object to a proposal, as a governor.
+    """Object to a proposal, as a governor, or withdraw your own.
 
-    It is rejected once too few governors remain to reach the threshold. JSON: one item of
-    `proposals`.
+    This takes back your signature, for good. A proposal is withdrawn once its proposer objects, and
+    rejected once too few governors remain to reach the threshold. JSON: one item of `proposals`.
     """
     with common.connect() as client:
         row = client.object_to(proposal, why, charter_id)

@@ -227,7 +227,8 @@ class Accept(Action):
     def _reference(self) -> str:
         if self.without is None:
             return self.dataset
-        return f"{self.dataset}#without={','.join(map(str, self.without)) or 'none'}"
+        numbers = ",".join(map(str, self.without))  # the page has marked the earlier ones too
+        return f"{self.dataset}#without={f'only:{numbers}' if numbers else 'none'}"
 
 
 class Reject(Action):
@@ -394,7 +395,7 @@ class Sign(Action):
 
 
 class Object(Action):
-    """Objects to a proposal."""
+    """Objects to a proposal, which withdraws one's own signature."""
 
     signs = True
     proposal: Id
@@ -504,6 +505,7 @@ ACTIONS: dict[str, type[Action]] = {
     "compare-proposal": CompareProposal,
     "sign": Sign,
     "object": Object,
+    "withdraw-signature": Object,
     "invite": Invite,
     "make-private": MakePrivate,
     "revoke": Revoke,

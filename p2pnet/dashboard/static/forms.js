@@ -14,6 +14,7 @@ export const SCOPES = {
 };
 
 const decision = whenDecided => result => result.stage == "decided" ? whenDecided(result)
+  : result.stage == "withdrawn" ? "Your proposal is withdrawn."
   : "You have signed. It takes effect when enough governors have signed too, in their own dashboards.";
 const note = {name: "why", label: "Note for members (optional)"};
 
@@ -141,7 +142,7 @@ export const FORMS = {
   },
   sign: (subject, values) => ({
     title: `Sign: ${subject}`,
-    about: "A signature cannot be withdrawn.",
+    about: "You can withdraw your signature only until enough governors have signed.",
     fields: ["fingerprints" in values && {
       name: "fingerprints", label: "Fingerprints of those who are added, with commas between", isRequired: true,
       hint: "Any machine can take any name, so ask its owner to read you what `p2pnet charter fingerprint` prints.",
@@ -157,6 +158,14 @@ export const FORMS = {
     button: "Object", isDangerous: true,
     doing: "Publishing your objection",
     done: ({stage}) => stage == "rejected" ? "The proposal is rejected." : "Your objection is published. The others can still decide it.",
+  }),
+  "withdraw-signature": subject => ({
+    title: `Withdraw: ${subject}`,
+    about: "Your signature no longer counts. If you have proposed it, nobody can sign it any more.",
+    fields: [{name: "why", label: "Your reason, which all members see", isRequired: true}],
+    button: "Withdraw", isDangerous: true, hasRoutineNotes: true,
+    doing: "Withdrawing your signature",
+    done: ({stage}) => stage == "open" ? "Your signature is withdrawn. The others can still decide it." : "The proposal is withdrawn.",
   }),
   invite: () => ({
     title: "Invite machines",

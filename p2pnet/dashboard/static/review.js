@@ -51,7 +51,8 @@ function withdrawButton(id, dataset, examples) {
 export function reviewButton(id, isNamed = false) {
   const offered = waiting().find(row => row.id == id), dataset = offered ?? datasetOf(id);
   const isInMix = view.community.mix.some(([each]) => each == id);
-  const canDecide = offered && isGovernor(), canChange = isGovernor() && isInMix;
+  const isAccepted = part("community", "decisions")?.proposals.some(each => each.added_data.includes(id) && each.signatures.includes(owner?.key));
+  const canDecide = offered && isGovernor(), canChange = isGovernor() && (isInMix || isAccepted);
   return owner && dataset && (isInMix || isGovernor() || dataset.author == owner.key) && {
     label: canDecide ? "Review" : isNamed ? `Read ${dataset.name} …${id.slice(-4)}` : "Read",
     onclick: () => openReview({id, ...dataset}, {canDecide, canChange}),

@@ -17,7 +17,7 @@ from scripted_model import published
 from swarm import Node, Swarm
 
 from p2pnet.api.community.releases import ReleaseMethods
-from p2pnet.errors import UsageError
+from p2pnet.errors import WorseReleaseError
 
 SCRIPT = ROOT / "examples/weekly_release.py"
 
@@ -55,7 +55,7 @@ def test_weeks_without_a_governor(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         ann.propose(remove_data="spam")
         assert week() == (0, 0), "nothing is accepted unread by default"
 
-        worse = UsageError("it is worse")
+        worse = WorseReleaseError("it is worse", {})
         with (
             mock.patch.object(ReleaseMethods, "_review", side_effect=worse),
             pytest.raises(SystemExit, match="it is worse"),
