@@ -27,9 +27,11 @@ async def release_adapters(club: Club, checkpoint: Path) -> None:
         adapter = await base.adapter(2, lr=0.01 * week, name=f"week{week}")
         await adapter.train((TOKENS[:4], TOKENS[:4]), batch_size=4)
         await founder.propose(release="latest", of=adapter, compare=False)
-        row = {"against": "lm", "drift": None, "worse": [], **counts}
+        row = {"drift": None, "worse": [], **counts}
         digest = club.swarm.community.release.model_digest
-        await stored_comparisons.store(founder.session, founder.owner(), digest, row)
+        for against in ("other", "lm"):  # the second replaces the first
+            compared = row | {"against": against}
+            await stored_comparisons.store(founder.session, founder.owner(), digest, compared)
     await asyncio.sleep(UNUSED_S + FINISHED_S)
 
 

@@ -34,7 +34,10 @@ _DIGEST_CHARS = 32
 
 
 async def store(session: Session, governor: KeyPair, digest: str, row: Mapping[str, Any]) -> None:
-    """Stores a result of `compare_replies`. A failure is only logged: the release comes first."""
+    """Stores a result of `compare_replies`, in place of the governor's earlier one of that release.
+
+    A failure is only logged: the release comes first.
+    """
     fields = {key: row[key] for key in ("against", "drift", "worse")}
     for kind in filter(row.__contains__, (*QUESTION_KINDS, TASK_ROWS)):
         fields[kind] = {count: row[kind][count] for count in PairedCounts._fields}
@@ -46,6 +49,13 @@ async def store(session: Session, governor: KeyPair, digest: str, row: Mapping[s
         await datasets.upload(session, dataset, placeholder)
     except (RemoteError, UsageError) as error:
         logger.warning("`p2pnet releases` will not show this comparison: %s", error)
+        return
+    try:
+        for other, _ in (await datasets.all_named(session, name)).values():
+            if other.about.owner == governor.public_key and other.dataset_id != dataset.dataset_id:
+                await datasets.drop(session, governor, other.dataset_id)
+    except (RemoteError, UsageError) as error:
+        logger.info("an earlier comparison stays until the next one: %s", error)
 
 
 async def find(
