@@ -72,16 +72,16 @@ async def _summary(
     graph, jobs = from_json(log.genesis.graph), jobs_before(log, step)
     policy = await session.policy()
     if policy.trusted:
-        held, _ = await datasets.held_by_trusted(session, policy)
+        held, statuses = await datasets.held_by_trusted(session, policy)
     else:
-        held = await datasets.kept(session)
+        held, statuses = await datasets.kept(session), None
     known = {dataset_id: dataset.about for dataset_id, (dataset, _) in held.items()}
     descriptors = [release_list.descriptor_of(job, known) for job in jobs]
     # Anybody can register a name, so a name refers only to a dataset that a job could have read.
     sources = [
         dataset
         for dataset, _ in held.values()
-        if policy.accepts(dataset)
+        if policy.accepts(dataset) or (statuses and statuses[dataset.dataset_id].was_listed)
         if any(has_source(about, dataset) for about in descriptors)
     ]
     named_data = {

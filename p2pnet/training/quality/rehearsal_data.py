@@ -12,6 +12,7 @@ from p2pnet.base.text import counted
 from p2pnet.client import datasets
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.data.references import sources_of
 from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
@@ -89,9 +90,10 @@ async def _earlier_datasets(
     session: Session, network: NetworkInfo, job: log_pb2.JobBegin
 ) -> list[str]:
     """The data of the adapter's earlier jobs. A job on the mix needs none: what left it may go."""
-    if (community := await session.community()) is not None and community.mix:
+    community = await session.community()
+    if community is not None and (mix := (await with_withdrawals(session, community)).mix):
         dataset, _ = await datasets.existing(session, job.dataset)
-        first = await datasets.find(session, next(iter(community.mix)))
+        first = await datasets.find(session, next(iter(mix)))
         if first is not None and has_source(dataset.about, first, by_name=False):
             return []
     taught = await datasets_taught(session, network.network_id, job.after_step)
