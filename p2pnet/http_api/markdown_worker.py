@@ -9,6 +9,7 @@ from __future__ import annotations
 import faulthandler
 import json
 import os
+import re
 import signal
 import sys
 from collections.abc import Sequence
@@ -17,6 +18,7 @@ from html import escape
 import pygments
 from markdown_it import MarkdownIt
 from markdown_it.renderer import RendererHTML
+from markdown_it.rules_inline import StateInline
 from markdown_it.token import Token
 from markdown_it.utils import EnvType, OptionsDict
 from pygments.formatters.html import HtmlFormatter
@@ -24,18 +26,31 @@ from pygments.lexers import get_lexer_by_name
 from pygments.util import ClassNotFound
 
 MARKDOWN_CELLS_MAX = 20_000  # short rows are padded, so a small text can make a huge table
+# An operand is a bracket, or a letter or digit of a script that puts spaces between its words.
+_OPERAND = r"[^\W_\u0e00-\u0eff\u2e80-\ud7ff]"
+_OPERATOR = re.compile(rf"(?:(?<={_OPERAND})|(?<=[)\]]))\*{{1,2}}(?={_OPERAND}|[(\[])")
 
 
 def to_html(text: str) -> str:
     """Renders CommonMark, with GitHub's tables, strikethrough and bare links."""
     parser = _Parser("gfm-like", {"html": False, "breaks": True}, renderer_cls=_Renderer)
     parser.disable("reference")  # a definition would be invisible, and yet be kept in an example
+    parser.inline.ruler.before("emphasis", "operator", _operator)
     assert parser.linkify is not None
     parser.linkify.set({"fuzzy_link": False, "fuzzy_email": False})  # main.py is not a site
     lines = text.splitlines()
     if len(lines) * max((line.count("|") for line in lines), default=0) > MARKDOWN_CELLS_MAX:
         parser.disable("table")
     return str(parser.render(text))
+
+
+def _operator(state: StateInline, silent: bool) -> bool:
+    """Keeps the asterisks of 2*3*4 and x**2, which CommonMark takes for emphasis."""
+    if found := _OPERATOR.match(state.src, state.pos, state.posMax):
+        if not silent:
+            state.pending += found[0]
+        state.pos = found.end()
+    return found is not None
 
 
 class _Parser(MarkdownIt):

@@ -33,6 +33,19 @@ def test_markdown_becomes_only_these_tags(text: str, tags: str) -> None:
     assert set(re.findall(r"<(\w+)", to_html(text))) == set(tags.split())
 
 
+@pytest.mark.parametrize(
+    "text", ["2*3*4 = 24", "3*12 + 5*8", "x**2 + y**2", "(a+b)*(c+d)*2", "π*r*r", "2 * 3 * 4"]
+)
+def test_arithmetic_is_shown_as_written(text: str) -> None:
+    assert to_html(text) == f"<p>{text}</p>\n"
+    assert to_html(f"**{text}**, [{text}](https://example.org)").count(text) == 2
+
+
+@pytest.mark.parametrize("text", ["**24**.", "(**a**)", "这是**重点**内容", "**a**-b"])
+def test_emphasis_stays(text: str) -> None:
+    assert "<strong>" in to_html(text)
+
+
 def test_a_link_opens_elsewhere_and_shows_where_it_leads() -> None:
     assert to_html('[a](https://example.org/"b "other")') == (
         '<p><a href="https://example.org/%22b" title="https://example.org/%22b" target="_blank" '

@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field, ValidationError
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import read_whole, write_private
 from p2pnet.errors import UsageError, file_errors
+from p2pnet.http_api.http_server import check_browsers_allow
 from p2pnet.net.interfaces import machine_ips
 from p2pnet.net.multiaddr import in_url
 
@@ -44,6 +45,10 @@ class GuestAddress(BaseModel):
             raise UsageError("this machine does not have that address: choose one from the list")
         if self.proxy_url and not _PROXY_URL.fullmatch(self.proxy_url):
             raise UsageError("write the proxy's address like https://chat.example.org")
+        if not self.proxy_url:
+            check_browsers_allow(self.port)
+        elif port := re.match(r"https?://[^/]*:(\d+)(/|$)", self.proxy_url):
+            check_browsers_allow(int(port[1]))
 
 
 class GuestLink(GuestAddress):
