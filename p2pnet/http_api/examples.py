@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from aiohttp import web
-from pydantic import BaseModel
+from pydantic import AwareDatetime, BaseModel, Field
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.community.dataset_withdrawal import report, report_lines
 from p2pnet.errors import UsageError
 from p2pnet.http_api.http_owner import Owner
 from p2pnet.language.feedback import contributing
+from p2pnet.language.feedback.revisions import REVISIONS_MAX, Revision
 from p2pnet.language.feedback.saved_examples import SavedExamples, new_example
 
 
@@ -30,7 +31,11 @@ class _SaveRequest(BaseModel):
     prompt: list[_Turn]
     reply: str
     rejected: str | None = None
-    original: str | None = None  # see `SavedExamples.save`
+    replaces: str | None = None  # the id of the example that was edited
+    # See `SavedExamples.save`:
+    original: str | None = None
+    revisions: Annotated[list[Revision], Field(max_length=REVISIONS_MAX)] = []
+    saved_at: AwareDatetime | None = None
 
 
 class _ContributeRequest(BaseModel):
@@ -63,7 +68,12 @@ class ExampleRoutes:
         """GET /examples: the saved examples, oldest first. This needs no peers."""
         self._owner.check_token(request)
         found = await asyncio.to_thread(self._saved.read)
-        rows = [{"id": name, **example} for name, example in found.items()]
+        dates = await asyncio.to_thread(self._saved.dates)
+        rows = [
+            {"id": name, "saved_at": dates[name].isoformat(), **example}
+            for name, example in found.items()
+            if name in dates
+        ]
         return web.json_response({"folder": str(self._saved.folder), "examples": rows})
 
     async def save(self, request: web.Request) -> web.Response:
@@ -72,7 +82,14 @@ class ExampleRoutes:
         given = _SaveRequest.model_validate_json(await request.read())
         prompt = [turn.model_dump() for turn in given.prompt]
         example = new_example(prompt, given.reply, given.rejected)
-        name = await asyncio.to_thread(self._saved.save, example, given.original)
+        name = await asyncio.to_thread(
+            self._saved.save,
+            example,
+            given.original,
+            given.revisions,
+            given.saved_at,
+            given.replaces,
+        )
         return web.json_response({"id": name})
 
     async def delete(self, request: web.Request) -> web.Response:

@@ -7,8 +7,8 @@ from importlib import resources
 from aiohttp import web
 
 _SCRIPTS = (
-    "access", "chat", "common", "conversations", "examples", "feedback", "generation", "guests",
-    "models", "rendering", "sidebar",
+    "access", "cards", "chat", "common", "conversations", "drafts", "examples", "feedback",
+    "generation", "guests", "models", "rendering", "sidebar",
 )  # fmt: skip
 _TYPES = {"chat.css": "text/css", **{f"{name}.js": "text/javascript" for name in _SCRIPTS}}
 PAGE_PATHS = ("/", *(f"/{name}" for name in _TYPES))

@@ -23,6 +23,7 @@ from p2pnet.http_api.page import owner_url
 from p2pnet.http_api.server import serve
 from p2pnet.language.data.records import parse_record
 from p2pnet.language.feedback import contributing, saved_examples
+from p2pnet.language.feedback.revisions import Revision
 from p2pnet.language.feedback.saved_examples import SavedExamples, new_example
 from p2pnet.net import identity
 from p2pnet.training.data.training_data import TrainingData
@@ -30,6 +31,15 @@ from p2pnet.training.data.training_data import TrainingData
 HI = [{"role": "user", "content": "Hi"}]
 TOKEN = new_token()
 MARKUP = "<img src=x> **" + "W" * 80 + "**"
+STALL_NEXT_REPLY = r"""() => {
+  const real = fetch, event = 'data: {"choices": [{"delta": {"content": "Fragment"}}]}\n\n';
+  window.fetch = async (path, options) => {
+    if (!path.endsWith("completions")) return real(path, options);
+    window.fetch = real;
+    const start = stream => stream.enqueue(new TextEncoder().encode(event));
+    return new Response(new ReadableStream({start}));
+  };
+}"""
 
 
 @asynccontextmanager
@@ -115,6 +125,30 @@ def test_correcting_a_chosen_reply_removes_its_pair(tmp_path: Path, reply: str, 
     saved.save(new_example(HI, "chosen", "rejected"))
     saved.save(new_example(HI, reply), original="chosen")
     assert len(saved.read()) == count
+
+
+def chat_of(*texts: str) -> Any:
+    """The example for a conversation's last reply."""
+    turns = [{"role": ("user", "assistant")[at % 2], "content": it} for at, it in enumerate(texts)]
+    return new_example(turns[:-1], texts[-1])
+
+
+def test_an_edit_reaches_the_examples_of_its_conversation_and_no_others(tmp_path: Path) -> None:
+    saved = SavedExamples(tmp_path)
+    later = saved.save(chat_of("Door?", "4711", "When?", "Monday"))
+    saved.save(other := chat_of("Door?", "Red", "When?", "Never"))
+    date = saved.dates()[later]
+    revision = Revision(before=["Door?", "4711"], after=["Way in?", "Ask"])
+    saved.save(chat_of("Way in?", "Ask"), "4711", [revision])
+    found = saved.read()
+    revised = chat_of("Way in?", "Ask", "When?", "Monday")
+    assert list(found.values()) == [revised, other, chat_of("Way in?", "Ask")]
+    assert saved.dates()[next(iter(found))] == date
+
+    too_long = Revision(before=["Way in?", "Ask"], after=["Way in?", "a" * (1 << 20)])
+    with pytest.raises(UsageError, match="an example has up to"):
+        saved.save(chat_of("Way in?", "Knock"), "Ask", [too_long])
+    assert saved.read() == found
 
 
 def test_the_api_key_and_an_allowed_origin_are_not_enough(
@@ -338,3 +372,138 @@ def test_the_page_teaches_no_reply_that_was_cut_off_or_corrected(tmp_path: Path)
 
     asyncio.run(use())
     assert list(saved.read().values()) == [new_example(HI, "Good day")]
+
+
+async def correct(page: api.Page, at: int, reply: str) -> None:
+    panel = page.locator(".feedback").nth(at)
+    await panel.get_by_role("button", name="Edit").click()
+    await panel.get_by_label("The right reply").fill(reply)
+    await panel.get_by_role("button", name="Save").dblclick()
+    await panel.get_by_text("Saved on your machine").wait_for()
+
+
+@pytest.mark.more
+def test_examples_follow_their_chat_and_can_be_edited_and_restored(
+    tmp_path: Path, uploaded: list[Any]
+) -> None:
+    saved = SavedExamples(tmp_path)
+
+    async def use() -> None:
+        async with opened() as (page, _), served(tmp_path) as url:
+            await page.goto(owner_url(url, TOKEN))
+            for count in (1, 2):
+                await send_message(page, "Hi")
+                await api.expect(page.locator(".feedback")).to_have_count(count)
+            await correct(page, 0, "Code 4711")
+            await correct(page, 1, "Mondays")
+            await correct(page, 0, "Ask Ann")
+            expected = [chat_of("Hi", "Ask Ann", "Hi", "Mondays"), chat_of("Hi", "Ask Ann")]
+            assert list(saved.read().values()) == expected
+            await page.get_by_role("button", name="New chat").click()
+            await page.get_by_role("button", name="Hi", exact=True).click()
+            await correct(page, 1, "Fridays")
+            await page.get_by_role("button", name="New chat").click()
+
+            await page.set_viewport_size({"width": 375, "height": 667})
+            await page.get_by_role("button", name="Examples").click()
+            await page.get_by_role("button", name="Contribute 2 examples").wait_for()
+            newest, dates = page.locator("#examples .card").first, saved.dates()
+            await api.expect(newest).to_be_in_viewport(ratio=1)
+            await newest.get_by_role("button", name="Delete").dblclick()
+            await page.get_by_role("button", name="Contribute 1 example").wait_for()
+            await newest.get_by_role("button", name="Undo").click()
+            await page.get_by_role("button", name="Contribute 2 examples").wait_for()
+            assert saved.dates() == dates
+
+            await newest.get_by_role("button", name="Edit").click()
+            await newest.get_by_label("You").first.fill("Hello")
+            await page.reload()
+            await page.get_by_role("button", name="Examples").click()
+            await page.get_by_role("button", name="Contribute 2 examples").click()
+            await page.get_by_text("Save or cancel your edit first").wait_for()
+            await newest.get_by_label("Reply").fill("Sundays")
+            await newest.get_by_role("button", name="Save").click()
+            await newest.get_by_role("button", name="Open chat").click()
+            shown = ["Hello", "Ask Ann", "Hi", "Sundays"]
+            await api.expect(page.locator(".user, .assistant")).to_have_text(shown)
+            await page.get_by_role("button", name="Examples").click()
+            await page.get_by_role("button", name="Contribute 2 examples").click()
+            await page.get_by_text("You have contributed 2 examples").wait_for()
+
+    asyncio.run(use())
+    assert uploaded == [chat_of("Hello", "Ask Ann"), chat_of("Hello", "Ask Ann", "Hi", "Sundays")]
+
+
+@pytest.mark.more
+def test_nothing_that_was_typed_is_lost(tmp_path: Path) -> None:
+    async def use() -> None:
+        async with opened() as (page, _), served(tmp_path) as url:
+            box, editor = page.get_by_label("Message"), page.get_by_label("The right reply")
+            replies, titles = page.locator(".assistant"), page.locator("#conversations .title")
+            held: asyncio.Queue[api.Route] = asyncio.Queue()
+
+            async def press(name: str) -> None:
+                await page.get_by_role("button", name=name, exact=True).last.click()
+
+            async def hold_next_request() -> None:
+                await page.route("**/chat/completions", lambda route: held.put(route), times=1)
+
+            # A question outlasts a reload before its reply, and a double click does not stop that.
+            await page.goto(owner_url(url, TOKEN))
+            await hold_next_request()
+            await send_message(page, "Hi")
+            await held.get()
+            await page.reload()
+            await api.expect(box).to_have_value("Hi")
+            await hold_next_request()
+            await page.get_by_role("button", name="Send").dblclick()
+
+            # Its reply comes while another chat is open, and its own is being renamed.
+            await press("New chat")
+            await api.expect(box).to_have_value("")
+            await box.fill("For later")
+            await titles.hover()
+            await press("Rename chat")
+            await page.get_by_label("Name of the chat").fill("Club")
+            await (await held.get()).continue_()
+            await page.get_by_text("The model has replied.").wait_for()
+            await page.keyboard.press("Enter")
+            await press("Club")
+            await api.expect(replies).to_have_text([ANSWERS["Hi"]])
+            await api.expect(box).to_have_value("")
+            await send_message(page, "Hi")
+            await api.expect(page.locator(".feedback")).to_have_count(2)
+
+            # Half a correction outlasts another chat, a retry, another tab and a reload.
+            await page.get_by_role("button", name="Edit", exact=True).first.click()
+            await editor.fill("Half of")
+            await press("New chat")
+            await api.expect(box).to_have_value("For later")
+            await press("Club")
+            async with page.expect_request("**/chat/completions"):
+                await press("Retry")
+            await api.expect(page.locator(".feedback")).to_have_count(2)
+            other_tab = await page.context.new_page()
+            await other_tab.goto(url)
+            await other_tab.get_by_role("button", name="Rename chat").click()
+            await other_tab.get_by_label("Name of the chat").fill("Chess")
+            await other_tab.keyboard.press("Enter")
+            await api.expect(titles).to_have_text(["Chess"])
+            await other_tab.close()
+            await page.reload()
+            await api.expect(editor).to_have_value("Half of")
+            await press("Cancel")
+
+            # A fragment replaces no reply, and no retry replaces one that was written by hand.
+            await correct(page, 1, "By hand")
+            await page.evaluate(STALL_NEXT_REPLY)
+            await press("Retry")
+            await api.expect(replies.last).to_have_text("Fragment")
+            await press("Stop")
+            await api.expect(replies).to_have_text([ANSWERS["Hi"], "By hand"])
+            await press("Retry")
+            await api.expect(titles).to_have_text(["Branch: Hi", "Chess"])
+            await press("Chess")
+            await api.expect(replies).to_have_text([ANSWERS["Hi"], "By hand"])
+
+    asyncio.run(use())

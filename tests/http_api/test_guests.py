@@ -196,6 +196,23 @@ async def test_idle_connections_give_way(tmp_path, monkeypatch) -> None:
         writer.close()
 
 
+@pytest.mark.medium
+async def test_a_request_outlasts_the_idle_connections_of_sixty_guests(tmp_path: Path) -> None:
+    async with member(tmp_path) as (owner, _), guest_of(shown := await new_link(owner)) as guest:
+        busy, body = await asyncio.open_connection("127.0.0.1", shown["port"]), b'{"text": "Hi"}'
+        busy[1].write(
+            f"POST /markdown HTTP/1.1\r\nHost: a\r\nContent-Length: {len(body)}\r\n"
+            f"Authorization: {guest.headers['Authorization']}\r\n\r\n".encode()
+        )
+        await call(guest, "GET", "/v1/models")
+        idle = [await asyncio.open_connection("127.0.0.1", shown["port"]) for _ in range(60 * 6)]
+        assert await idle[60 * 6 - routes.GUEST_CONNECTIONS_MAX][0].read() == b""
+        busy[1].write(body)
+        assert await busy[0].readline() == b"HTTP/1.1 200 OK\r\n"
+        for _, writer in (busy, *idle):
+            writer.close()
+
+
 async def test_a_link_is_off_by_default_and_outlasts_a_restart(
     tmp_path, monkeypatch, listeners
 ) -> None:
@@ -204,6 +221,8 @@ async def test_a_link_is_off_by_default_and_outlasts_a_restart(
             {"host": ""},
             {"host": None},
             {"port": 65536},
+            {"port": 6666},  # which browsers block
+            {"proxy_url": "https://chat.example:10080/"},
             {"proxy_url": "chat"},
             {"hours": 0},
         ):
@@ -306,6 +325,41 @@ async def test_a_suggestion_changes_no_example_until_it_is_accepted(tmp_path, mo
         await call(owner, "POST", f"/chat/suggestions/{ids['Zoë']}")
         assert list(saved.read().values()) == [new_example(HI, "Ahoy")]
         assert await call(owner, "GET", "/chat/suggestions") == []
+
+
+@pytest.mark.more
+async def test_a_guest_revises_suggestions_and_the_member_edits_one(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(contributing, "last_contribution", AsyncMock(return_value=None))
+    async with member(tmp_path) as (owner, _), opened() as (page, _):
+        await page.goto((await new_link(owner))["url"])
+        for count in (1, 2):
+            await send_message(page, "Hi")
+            await api.expect(page.locator(".feedback")).to_have_count(count)
+        for at, reply in ((0, "Code 4711"), (1, "Mondays"), (0, "Ask Ann"), (1, "Fridys")):
+            panel = page.locator(".feedback").nth(at)
+            await panel.get_by_role("button", name="Suggest a correction").click()
+            await panel.get_by_label("The right reply").fill(reply)
+            await panel.get_by_label("Your name").fill("Zoë")
+            await panel.get_by_role("button", name="Send suggestion").click()
+            await panel.get_by_text("Thank you").wait_for()
+        later = [*HI, {"role": "assistant", "content": "Ask Ann"}, *HI]
+        waiting = await call(owner, "GET", "/chat/suggestions")
+        assert {row["reply"]: row["prompt"] for row in waiting} == {"Ask Ann": HI, "Fridys": later}
+
+        await page.goto(str(owner.make_url("/")))
+        chat = page.frame_locator("iframe")
+        await chat.get_by_role("button", name="Examples").click()
+        first, second = (chat.locator("#suggestions .card").nth(at) for at in range(2))
+        await second.get_by_role("button", name="Edit").click()
+        await second.get_by_label("Reply").fill("Fridays")
+        await second.get_by_role("button", name="Accept").dblclick()
+        await chat.get_by_role("button", name="Contribute 1 example").wait_for()
+        await first.get_by_role("button", name="Dismiss").dblclick()
+        await first.get_by_role("button", name="Accept after all").click()
+        await chat.get_by_role("button", name="Contribute 2 examples").wait_for()
+        assert await call(owner, "GET", "/chat/suggestions") == []
+    expected = [new_example(later, "Fridays"), new_example(HI, "Ask Ann")]
+    assert list(SavedExamples(tmp_path).read().values()) == expected
 
 
 @pytest.mark.more

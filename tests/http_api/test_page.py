@@ -179,6 +179,7 @@ def test_new_chat_starts_without_history_and_keeps_an_unfinished_reply() -> None
             assert len((await request.value).post_data_json["messages"]) == 1
             await page.get_by_role("button", name="Sing").click()
             await api.expect(lines.nth(1)).to_contain_text("nana")
+            await page.get_by_role("button", name="Stop").click()  # it has gone on meanwhile
             await page.get_by_text("This reply was cut off.").wait_for()
 
     asyncio.run(use())
@@ -333,7 +334,7 @@ def test_conversations_are_edited_renamed_and_deleted_by_keyboard_at_a_phones_wi
             await press("Edit question")
             await enter("Once upon")
             await shows("Once upon")
-            await api.expect(titles).to_have_text(["Branch: Hi", "Hi"])
+            await api.expect(titles).to_have_text(["Branch: Once upon", "Hi"])
 
             other_tab = await page.context.new_page()
             await other_tab.goto(page.url)

@@ -27,6 +27,7 @@ from p2pnet.http_api.openai import ChatRequest
 from p2pnet.http_api.page import PAGE_PATHS, add_page
 from p2pnet.http_api.request_waits import RequestWaits
 from p2pnet.http_api.server import Api
+from p2pnet.language.feedback.revisions import REVISIONS_MAX, Revision
 from p2pnet.language.feedback.suggestions import GuestTurn, Suggestion, Suggestions
 from p2pnet.net.multiaddr import is_loopback
 
@@ -48,6 +49,13 @@ class _Question(BaseModel):
 
     model: str
     messages: Annotated[list[GuestTurn], Field(min_length=1)]
+
+
+class _Correction(Suggestion):
+    """See `Suggestions.add`."""
+
+    original: str = ""
+    revisions: Annotated[list[Revision], Field(max_length=REVISIONS_MAX)] = []
 
 
 class GuestServer:
@@ -144,8 +152,8 @@ class GuestServer:
         """POST /suggestions: leaves {"name", "prompt", "reply"} for the node's owner."""
         self._spend(request, "suggestions")
         await self._check_community()
-        suggestion = Suggestion.model_validate_json(await request.read())
-        await asyncio.to_thread(self._suggestions.add, suggestion)
+        given = _Correction.model_validate_json(await request.read())
+        await asyncio.to_thread(self._suggestions.add, given, given.original, given.revisions)
         return web.json_response({})
 
     async def _models(self) -> list[dict[str, Any]]:

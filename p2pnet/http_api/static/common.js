@@ -73,6 +73,21 @@ export function onKeys(node, actions) {
   });
 }
 
+/** The first click may put another button under the pointer, or turn Send into Stop. */
+export function ignoreDoubleClicks() {
+  addEventListener("click", event => {
+    if (event.detail < 2 || !event.target.closest("button")) return;
+    event.preventDefault();
+    event.stopPropagation();
+  }, {capture: true});
+}
+
+export function field(label, input) {
+  const node = element("label", label, {className: "field"});
+  node.append(input);
+  return node;
+}
+
 const unstoredSettings = new Map();  // if storage is disabled or full, they last until the page is closed
 
 export function setting(name) {
@@ -83,9 +98,11 @@ export function setting(name) {
   }
 }
 
+/** A value of null deletes it. */
 export function saveSetting(name, value) {
   try {
-    localStorage.setItem(name, value);
+    if (value === null) localStorage.removeItem(name);
+    else localStorage.setItem(name, value);
     unstoredSettings.delete(name);
   } catch {
     unstoredSettings.set(name, value);

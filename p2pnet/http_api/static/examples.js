@@ -1,14 +1,20 @@
 // Lets the node's owner review saved examples and guests' suggestions, and contribute or withdraw
-// the examples (examples.py). No text is ever parsed as HTML.
+// the examples (examples.py).
 
 import {askAsOwner} from "./access.js";
+import {card} from "./cards.js";
 import {$, box, button, element, setStatus} from "./common.js";
+import {revise, save, sharedWith, textsOf} from "./conversations.js";
+import {discardDrafts} from "./drafts.js";
 import {canHaveGuests, showWaiting} from "./guests.js";
 
 const examplesCount = count => `${count.toLocaleString()} example${count == 1 ? "" : "s"}`;
-const turn = (label, {content}) => box("turn", box("hint", label), box("text", content));
+const ROLES = {system: "System", user: "You", assistant: "Model"};
 
+let chat;  // see `startExamples`
 let shownExamples = [], suggestions = [];
+// What was deleted or dismissed keeps its card until the page is closed, so that this can be undone.
+let deleted = [], dismissed = [];
 let contribution = null;  // who can read one, and the last one; null until peers have answered
 
 async function loadExamples() {
@@ -35,6 +41,7 @@ async function loadSaved() {
   $("folder").textContent = examples.length ? "They stay on your machine until you contribute."
     : "There are none yet. Choose Keep, Edit or Compare below a reply.";
   shownExamples = examples.reverse();
+  deleted = deleted.filter(({id}) => !examples.some(each => each.id == id));
   showWaiting(suggestions.length);
   drawExamples();
 }
@@ -53,9 +60,10 @@ function drawExamples() {
   const contributed = new Set(contribution?.last?.examples), count = shownExamples.length;
   const isUnchanged = contributed.size == count && shownExamples.every(({id}) => contributed.has(id));
   const canContribute = contribution && count && !isUnchanged;
-  $("examples").replaceChildren(...shownExamples.map(each => exampleCard(each, contributed.has(each.id))));
-  $("suggestions").replaceChildren(...suggestions.map(suggestionCard));
-  $("suggested").hidden = !suggestions.length;
+  const newestFirst = [...shownExamples, ...deleted].sort((one, other) => new Date(other.saved_at) - new Date(one.saved_at));
+  $("examples").replaceChildren(...newestFirst.map(each => exampleCard(each, contributed.has(each.id))));
+  $("suggestions").replaceChildren(...[...suggestions, ...dismissed].map(suggestionCard));
+  $("suggested").hidden = !$("suggestions").children.length;
   $("dismiss-all").hidden = suggestions.length < 2;
   $("contribute").hidden = !canContribute;
   $("contribute").textContent = `Contribute ${examplesCount(count)}`;
@@ -66,33 +74,97 @@ function drawExamples() {
   $("readers").textContent = notice;
 }
 
-/** Shows all of an example's text, unformatted, so that nothing is contributed unseen. */
-function exampleCard({id, prompt, completion, chosen, rejected}, isContributed) {
-  const roles = {system: "System", user: "You", assistant: "Model"};
-  const replies = completion ? [turn("Reply", completion[0])] : [turn("Better", chosen[0]), turn("Worse", rejected[0])];
-  return box("card",
-    ...prompt.map(message => turn(roles[message.role] ?? message.role, message)), ...replies,
-    box("row", isContributed && contribution.last.community ? button("Withdraw and delete", () => withdraw(id)) : button("Delete", () => deleteExample(id)),
-      box("hint", isContributed ? "Contributed" : "")));
+/** An example as POST /examples takes it. */
+const bodyOf = ({prompt, completion, chosen, rejected}) => ({prompt, reply: (completion ?? chosen)[0].content, rejected: rejected?.[0].content});
+const conversationOf = ({prompt, reply}) => [...textsOf(prompt), reply];
+const chatsOf = body => sharedWith(conversationOf(body)).filter(({count}) => count == conversationOf(body).length);
+
+/** `body` with the texts of its card's editor. */
+const edited = ({prompt}, texts) =>
+  ({prompt: prompt.map(({role}, at) => ({role, content: texts[at]})), reply: texts[prompt.length], rejected: texts[prompt.length + 1]});
+
+function turnsOf({prompt, reply, rejected}, roles = ROLES) {
+  const replies = rejected ? [{label: "Better", content: reply}, {label: "Worse", content: rejected}] : [{label: "Reply", content: reply}];
+  return [...prompt.map(({role, content}) => ({label: roles[role] ?? role, content})), ...replies];
+}
+
+function exampleCard(example, isContributed) {
+  const {id} = example, body = bodyOf(example), turns = turnsOf(body);
+  if (deleted.includes(example)) {
+    const undo = button("Undo", () => change(() => askAsOwner("POST", "examples", {...body, saved_at: example.saved_at})));
+    return removed(card({id, turns, actions: [box("hint", "Deleted."), undo]}));
+  }
+  const conversation = chatsOf(body)[0]?.conversation;
+  const openChat = () => {
+    $("review").close();
+    chat.open(conversation);
+  };
+  const actions = [
+    isContributed && contribution.last.community ? button("Withdraw and delete", () => withdraw(id))
+      : button("Delete", () => change(() => deleteExample(example))),
+    conversation ? button("Open chat", openChat) : "",
+    box("hint", isContributed ? "Contributed" : ""),
+  ];
+  return card({id, turns, actions, save: texts => editExample(id, body, edited(body, texts))});
+}
+
+const removed = node => Object.assign(node, {className: "card removed"});
+
+/** The example's chat, and the other examples from that, get the same edit. */
+async function editExample(id, before, after) {
+  await revise(conversationOf(before), conversationOf(after), revisions =>
+    askAsOwner("POST", "examples", {...after, original: before.reply, replaces: id, revisions}));
+  for (const {conversation, start, count} of before.prompt[0].role == "system" ? chatsOf(after) : []) {
+    const reply = conversation.messages[start + count - 1];
+    if (reply.system == before.prompt[0].content) reply.system = after.prompt[0].content;
+    save(conversation);
+  }
+  discardDrafts(id);
+  chat.redraw();
+  await change();
+}
+
+async function deleteExample(example) {
+  await askAsOwner("DELETE", `examples/${example.id}`);
+  if (!deleted.some(({id}) => id == example.id)) deleted.push(example);
 }
 
 function suggestionCard(suggestion) {
-  const {name, prompt, reply} = suggestion;
+  const {id, name, prompt} = suggestion;
+  const shown = {id, heading: [element("b", `Suggested by ${name}`)], turns: turnsOf(suggestion, {...ROLES, user: "Guest"})};
+  if (dismissed.includes(suggestion)) {
+    const accept = button("Accept after all", () => change(() => acceptAs(suggestion, suggestion)));
+    return removed(card({...shown, actions: [box("hint", "Dismissed."), accept]}));
+  }
   const isSamePrompt = other => other.length == prompt.length && other.every(({content}, at) => content == prompt[at].content);
   const replaces = shownExamples.some(each => each.completion && isSamePrompt(each.prompt));
-  return box("card",
-    element("b", `Suggested by ${name}`),
-    ...prompt.map(message => turn(message.role == "user" ? "Guest" : "Model", message)),
-    turn("Reply", {content: reply}),
-    box("row",
-      button("Accept", () => decide("POST", [suggestion]), "primary"),
-      button("Dismiss", () => decide("DELETE", [suggestion])),
-      box("hint", replaces ? "It would replace your example for this question." : "")));
+  const actions = [
+    button("Accept", () => change(() => askAsOwner("POST", `suggestions/${id}`)), "primary"),
+    button("Dismiss", () => change(() => dismiss([suggestion]))),
+    box("hint", replaces ? "It would replace your example for this question." : ""),
+  ];
+  return card({...shown, actions, saveLabel: "Accept", save: texts => acceptAs(suggestion, edited(suggestion, texts)).then(() => change())});
 }
 
-async function decide(method, chosen) {
+async function acceptAs({id}, {prompt, reply}) {
+  await askAsOwner("POST", "examples", {prompt, reply});
+  await askAsOwner("DELETE", `suggestions/${id}`);
+  dismissed = dismissed.filter(each => each.id != id);
+  discardDrafts(id);
+}
+
+async function dismiss(chosen) {
+  for (const suggestion of chosen) {
+    await askAsOwner("DELETE", `suggestions/${suggestion.id}`);
+    if (!dismissed.includes(suggestion)) dismissed.push(suggestion);
+    discardDrafts(suggestion.id);
+  }
+}
+
+/** Makes a change, if one is given, and shows the lists as they then are. */
+async function change(make) {
   try {
-    for (const {id} of chosen) await askAsOwner(method, `suggestions/${id}`);
+    await make?.();
     await loadSaved();
     $("review-lists").focus();
   } catch (error) {
@@ -100,18 +172,8 @@ async function decide(method, chosen) {
   }
 }
 
-async function deleteExample(id) {
-  try {
-    await askAsOwner("DELETE", `examples/${id}`);
-  } catch (error) {
-    return setStatus($("outcome"), `Not deleted: ${error.message}.`, true);
-  }
-  shownExamples = shownExamples.filter(each => each.id != id);
-  drawExamples();
-  $("review-lists").focus();
-}
-
 async function contribute() {
+  if ($("examples").querySelector("textarea")) return setStatus($("outcome"), "Save or cancel your edit first.", true);
   $("contribute").disabled = true;
   setStatus($("outcome"), "Uploading…");
   try {
@@ -141,13 +203,15 @@ async function withdraw(id) {
   }
 }
 
-export function startExamples() {
+/** `given.open` shows a conversation, and `given.redraw` the open one after an edit. */
+export function startExamples(given) {
+  chat = given;
   $("open-review").onclick = () => {
     $("review").showModal();
     loadExamples();
   };
   $("dismiss-all").onclick = () => {
-    if (confirm(`Delete these ${suggestions.length} suggestions?`)) decide("DELETE", suggestions);
+    if (confirm(`Delete these ${suggestions.length} suggestions?`)) change(() => dismiss(suggestions));
   };
   $("contribute").onclick = contribute;
   $("withdraw-all").onclick = () => withdraw();

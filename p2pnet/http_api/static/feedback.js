@@ -1,7 +1,9 @@
 // The buttons below a reply. The owner's save a training example, and a guest's suggests one.
 
 import {ask, askAsOwner, isGuest} from "./access.js";
-import {box, button, copyButton, element, iconButton, onKeys, saveSetting, sentence, setStatus, setting} from "./common.js";
+import {box, button, copyButton, element, field, iconButton, onKeys, saveSetting, sentence, setStatus, setting} from "./common.js";
+import {promptOf, revise, save, textsOf} from "./conversations.js";
+import {Draft} from "./drafts.js";
 import {Generation, running} from "./generation.js";
 import {ReplyView, splitReasoning} from "./rendering.js";
 
@@ -10,21 +12,25 @@ const GUEST_NAME_CHARS_MAX = 40;
 
 const ownersButton = (label, title, onclick) => Object.assign(button(label, onclick, "for-owner"), {title});
 
-/** Returns the panel for `view`, which shows the reply `message` to the messages of `prompt`. */
-export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
+/** Returns the panel for `view`, which shows the conversation's message with index `at`. */
+export function feedbackPanel(view, conversation, at, onRetry) {
+  const {messages} = conversation, message = messages[at], draft = new Draft(conversation.id, at);
+  const prompt = () => promptOf(messages, at, message);  // earlier replies may be corrected at any time
   const panel = box("feedback"), status = element("span", "", {role: "status"});
   const buttons = [
     copyButton("Copy", () => splitReasoning(message.content).answer),
     iconButton("retry", "Retry", onRetry),
-    ...(isGuest ? [button("Suggest a correction", suggest)] : [
+    ...(isGuest ? [button("Suggest a correction", () => focusOn(suggest))] : [
       ownersButton("Keep", "Save this reply as a good example", () => store(message.content)),
-      ownersButton("Edit", "Write the right reply, and save it as an example", edit),
-      ownersButton("Compare", "Get a second reply, and choose the better one", compare)
+      ownersButton("Edit", "Write the right reply, and save it as an example", () => focusOn(edit)),
+      ownersButton("Compare", "Get a second reply, and choose the better one", () => focusOn(compare))
     ])
   ];
   let pressed;  // it gets the focus back
   for (const each of buttons) each.addEventListener("click", () => { pressed = each; });
-  showButtons();
+  if (draft.text === null) showButtons();
+  else if (isGuest) suggest();
+  else edit();
   return panel;
 
   function showButtons(note = message.isCutOff ? "This reply was cut off." : "", isError = false) {
@@ -35,22 +41,33 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
     if (hadFocus) pressed?.focus();
   }
 
-  function showInstead(content, actions, cancel = () => showButtons()) {
+  function closeEditor(note) {
+    draft.text = null;
+    showButtons(note);
+  }
+
+  function showInstead(content, actions, cancel = () => closeEditor()) {
     const form = box("", ...content, box("row", ...actions, button("Cancel", cancel), status));
     view.node.hidden = true;
     setStatus(status, "");
     onKeys(form, {Escape: cancel});
     panel.replaceChildren(form);
-    form.querySelector("textarea, button:enabled").focus();
+  }
+
+  function focusOn(showForm) {
+    showForm();
+    panel.querySelector("textarea, button:enabled").focus();
     panel.scrollIntoView({block: "nearest"});
   }
 
-  /** Continues the conversation from another reply. */
-  function replaceReply(reply, note) {
-    Object.assign(message, {content: reply, isCutOff: false});
+  /** Continues the conversation from another reply, once `send` has stored that. */
+  async function replaceReply(reply, note, send) {
+    const earlier = textsOf(messages.slice(0, at));
+    await revise([...earlier, message.content], [...earlier, reply], send);
+    message.isSaved = true;
+    save(conversation);
     view.show(reply);
-    onChange();
-    showButtons(note);
+    closeEditor(note);
   }
 
   async function store(reply, rejected) {
@@ -60,15 +77,15 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
     }
     setStatus(status, "Saving…");
     try {
-      await askAsOwner("POST", "examples", {prompt, reply, rejected, original: message.content});
+      await replaceReply(reply, "Saved on your machine. Contribute it under Examples.", revisions =>
+        askAsOwner("POST", "examples", {prompt: prompt(), reply, rejected, original: message.content, revisions}));
     } catch (error) {
-      return setStatus(status, `Not saved: ${error.message}.`, true);
+      setStatus(status, `Not saved: ${error.message}.`, true);
     }
-    replaceReply(reply, "Saved on your machine. Contribute it under Examples.");
   }
 
   function replyEditor() {
-    return element("textarea", "", {value: message.content, rows: 5, dir: "auto"});
+    return draft.bind(element("textarea", "", {rows: 5, dir: "auto"}), message.content);
   }
 
   function edit() {
@@ -79,6 +96,7 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
   function suggest() {
     const editor = replyEditor();
     const name = element("input", "", {value: setting("name") ?? "", maxLength: GUEST_NAME_CHARS_MAX});
+    name.oninput = () => saveSetting("name", name.value);
     const notice = box("hint", "The person who invited you will see your name and this chat up to here. " +
       "They may share the chat with others, to train the model.");
     const send = async () => {
@@ -86,20 +104,21 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
       if (reply == message.content.trim()) return setStatus(status, "Not sent: change the reply first.", true);
       setStatus(status, "Sending…");
       try {
-        await ask("POST", "suggestions", {name: name.value, prompt, reply});
+        await replaceReply(reply, "Thank you. Your suggestion waits for review.", (revisions, hasEarlier) => {
+          const change = hasEarlier && {original: message.content, revisions};  // a guest's requests must be small
+          return ask("POST", "suggestions", {name: name.value, prompt: prompt(), reply, ...change});
+        });
       } catch (error) {
-        return setStatus(status, `Not sent: ${error.message}.`, true);
+        setStatus(status, `Not sent: ${error.message}.`, true);
       }
-      saveSetting("name", name.value);
-      replaceReply(reply, "Thank you. Your suggestion waits for review.");
     };
     onKeys(name, {Enter: send});
     showInstead([field("The right reply", editor), field("Your name", name), notice], [button("Send suggestion", send, "primary")]);
   }
 
   async function compare() {
-    if (running) return setStatus(status, "Wait for the current reply, or stop it.");
-    const views = [new ReplyView(), new ReplyView()], other = new Generation(views[1]);
+    if (running.has(conversation)) return setStatus(status, "Wait for the current reply, or stop it.");
+    const views = [new ReplyView(), new ReplyView()], other = new Generation(conversation, views[1]);
     const choices = [
       button("This is better", () => store(message.content, other.text)),
       button("This is better", () => store(other.text, message.content))
@@ -111,7 +130,7 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
       showButtons();
     });
     try {
-      await other.run(prompt, {temperature: COMPARE_TEMPERATURE});
+      await other.run(prompt(), {temperature: COMPARE_TEMPERATURE});
       if (other.text.trim() && other.text != message.content) {
         choices[0].disabled = !!message.isCutOff;
         choices[1].disabled = other.isCutOff;
@@ -123,10 +142,4 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
     }
     other.end();
   }
-}
-
-function field(label, input) {
-  const node = element("label", label, {className: "field"});
-  node.append(input);
-  return node;
 }

@@ -1,4 +1,4 @@
-// Requests replies, one at a time.
+// Requests replies, one at a time in each conversation.
 
 import {NO_ANSWER, ask, request} from "./access.js";
 import {$, randomId} from "./common.js";
@@ -7,30 +7,35 @@ import {keepScrolledDown} from "./rendering.js";
 
 const WAIT_POLL_MS = 2000, STALLED_MS = 10_000;
 const UNANSWERED_POLLS_MAX = 5;
+const RUNNING_MAX = 3;  // each takes one of the six connections that a browser allows a site
 
-/** The `Generation` that is under way, or null. */
-export let running = null;
+/** The `Generation` that is under way in each conversation. The document gets a "running" event when this changes. */
+export const running = new Map();
 
-/** One reply. Until `end` is called, Send is Stop. */
+/** One reply, which goes on while another conversation is open. */
 export class Generation {
   text = "";
   dropped = 0;  // how many of the prompt's oldest messages did not fit the context
   isCutOff = true;  // by a limit, an error or Stop
+  isComplete = false;  // it was not ended by an error or Stop
+  #conversation;
   #controller = new AbortController();
   #told = readers;
   #wait;
 
   /** `view` is the `ReplyView` that shows it. */
-  constructor(view) {
+  constructor(conversation, view) {
+    this.#conversation = conversation;
     this.view = view;
     this.signal = this.#controller.signal;
     this.#wait = new Wait(view.node);
-    running = this;
-    $("send").textContent = "Stop";
+    running.set(conversation, this);
+    document.dispatchEvent(new Event("running"));
   }
 
   /** Resolves when the reply is complete and shown. */
   async run(prompt, options = {}) {
+    if (running.size > RUNNING_MAX) throw new Error("replies are under way in other chats: wait for them, or stop one");
     await checkTold(this.#told, this.signal, this.#wait);
     const body = {model: $("model").value, messages: prompt, stream: true, truncation: "auto", ...options};
     const headers = {"X-Wait-Id": this.#wait.id};
@@ -45,17 +50,18 @@ export class Generation {
         shown = this.view.grow(this.text += choice.delta.content);
       }
     }
+    this.isComplete = true;
     this.#wait.stop();
     await shown;
   }
 
   /** Stops it if necessary, and calls `onend` at once. Later calls do nothing. */
   end() {
-    if (running != this) return;
-    running = null;
+    if (running.get(this.#conversation) != this) return;
+    running.delete(this.#conversation);
     this.#controller.abort();
     this.#wait.stop();
-    $("send").textContent = "Send";
+    document.dispatchEvent(new Event("running"));
     this.onend?.();
   }
 }

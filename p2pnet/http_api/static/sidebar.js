@@ -4,8 +4,11 @@ import {$, button, element, iconButton, onKeys} from "./common.js";
 import {TITLE_CHARS_MAX, newestFirst, save, titleOf} from "./conversations.js";
 
 let actions;  // see `startSidebar`
+let isRenaming = false, postponed = null;  // the list is not drawn while a name is being typed
 
 export function drawSidebar(current) {
+  postponed = isRenaming ? current : null;
+  if (postponed) return;
   $("conversations").replaceChildren(...newestFirst().map(each => item(each, each.id == current.id)));
 }
 
@@ -24,6 +27,7 @@ function item(conversation, isCurrent) {
     const field = element("input", "", {value: titleOf(conversation), maxLength: TITLE_CHARS_MAX, ariaLabel: "Name of the chat"});
     const finish = name => {
       field.onblur = null;
+      isRenaming = false;
       if (name.trim()) {
         title.textContent = title.title = conversation.title = name.trim();
         save(conversation);
@@ -32,9 +36,15 @@ function item(conversation, isCurrent) {
     };
     const finishByKey = name => {
       finish(name);
-      title.focus();
+      if (postponed) drawSidebar(postponed);
+      (title.isConnected ? title : $("conversations").querySelector("button"))?.focus();
     };
-    field.onblur = () => finish(field.value);
+    isRenaming = true;
+    field.onblur = () => {
+      finish(field.value);
+      // Drawing at once would take away a button that is being clicked.
+      addEventListener("click", () => postponed && drawSidebar(postponed), {once: true});
+    };
     onKeys(field, {Enter: () => finishByKey(field.value), Escape: () => finishByKey("")});
     node.replaceChildren(field);
     field.focus();
@@ -64,6 +74,7 @@ function showDrawer(isOpen) {
 /** `given.open` and `given.remove` get the conversation that the user has chosen. */
 export function startSidebar(given) {
   actions = given;
+  addEventListener("pagehide", () => $("conversations").querySelector("input")?.onblur());
   const close = () => showDrawer(false);
   $("open-sidebar").onclick = () => showDrawer(true);
   $("close-sidebar").onclick = $("backdrop").onclick = matchMedia("(max-width: 48rem)").onchange = close;

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +20,7 @@ from typing import Any
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.units import format_size
 from p2pnet.errors import UsageError, file_errors
+from p2pnet.language.feedback.revisions import Revision, revised
 
 SAVED_EXAMPLES_MAX = 10_000
 SAVED_EXAMPLES_BYTES_MAX = 32 << 20  # two versions fit a community's default limit for a member
@@ -65,10 +67,21 @@ def _id_prefix(keys: Iterable[str], prompt: object) -> str:
     return _half_id([sorted(keys), prompt])
 
 
-def _contradict(one: Example, other: Example) -> bool:
-    """Whether, of a conversation and a pair for one prompt, the pair rejects the kept reply."""
-    both = one | other
-    return "rejected" in both and both["rejected"] == both.get("completion")
+def _replaces(example: Example, original: str | None, earlier: Example) -> bool:
+    """Whether an example takes the place of an earlier one for the same prompt."""
+    is_corrected = _taught_reply(earlier) == original != _taught_reply(example)
+    both = example | earlier
+    rejects_kept_reply = "rejected" in both and both["rejected"] == both.get("completion")
+    return example.keys() == earlier.keys() or is_corrected or rejects_kept_reply
+
+
+def _line_of(example: Example) -> bytes:
+    # JavaScript and terminals can produce lone surrogates, which no tokenizer reads.
+    line = json.dumps(example, ensure_ascii=False).encode(errors="replace") + b"\n"
+    if len(line) > SAVED_EXAMPLE_BYTES_MAX:
+        limit = format_size(SAVED_EXAMPLE_BYTES_MAX)
+        raise UsageError(f"an example has up to {limit}: ask again in a new chat")
+    return line
 
 
 def _taught_reply(example: Example) -> str:
@@ -85,7 +98,14 @@ class SavedExamples:
     def __init__(self, data_dir: Path) -> None:
         self.folder = data_dir.expanduser() / "examples"
 
-    def save(self, example: Example, original: str | None = None) -> str:
+    def save(
+        self,
+        example: Example,
+        original: str | None = None,
+        revisions: Sequence[Revision] = (),
+        saved_at: datetime | None = None,
+        replaces: str | None = None,
+    ) -> str:
         """Saves an example in place of any of its kind for the same prompt. Returns its id.
 
         It also replaces one of the other kind that judges the same reply the opposite way.
@@ -93,31 +113,56 @@ class SavedExamples:
         Args:
             original: the reply that the user was shown. If the example has another one in its
                 place, no earlier example may still teach it.
+            revisions: the user's edit, for the other examples from the same conversation.
+            saved_at: its date, if it is restored after a deletion.
+            replaces: the id of the example of which it is an edit.
 
         Raises:
-            UsageError: it is too long, or too many are saved.
+            UsageError: it is too long, or too many are saved. Then nothing has changed.
         """
-        # JavaScript and terminals can produce lone surrogates, which no tokenizer reads.
-        line = json.dumps(example, ensure_ascii=False).encode(errors="replace") + b"\n"
-        if len(line) > SAVED_EXAMPLE_BYTES_MAX:
-            limit = format_size(SAVED_EXAMPLE_BYTES_MAX)
-            raise UsageError(f"an example has up to {limit}: ask again in a new chat")
+        line, changed = _line_of(example), self._revised(revisions)
         example, sizes = json.loads(line), self._sizes()
-        name, replaced = example_id(example), set(_replaced_by(example, original, sizes))
+        replaced = set(_replaced_by(example, original, sizes.keys() - changed.keys()))
+        replaced.update(self._files_of(replaces) if replaces else ())
+        for path, other in changed.items():
+            sizes[path] = len(_line_of(other))
+            if other["prompt"] == example["prompt"] and _replaces(example, original, other):
+                replaced.add(path)
         others = [size for path, size in sizes.items() if path not in replaced]
         if len(others) >= SAVED_EXAMPLES_MAX or sum(others) + len(line) > SAVED_EXAMPLES_BYTES_MAX:
             raise UsageError(
                 f"up to {SAVED_EXAMPLES_MAX:,} examples and "
                 f"{format_size(SAVED_EXAMPLES_BYTES_MAX)} can be saved: delete some"
             )
-        file = self.folder / f"{name}.jsonl"
         with file_errors(f"the example cannot be saved in {self.folder}"):
             for folder in (self.folder.parent, self.folder):
                 folder.mkdir(mode=0o700, exist_ok=True)
-            write_whole(file, line)
-            for path in replaced - {file}:
+            # They keep their dates, since the newest of several replies wins.
+            written = {
+                self._write(other, path.stat().st_mtime)
+                for path, other in changed.items()
+                if path not in replaced
+            }
+            written.add(self._write(example, saved_at.timestamp() if saved_at else None))
+            for path in (replaced | changed.keys()) - written:
                 path.unlink(missing_ok=True)
-        return name
+        return example_id(example)
+
+    def _revised(self, revisions: Sequence[Revision]) -> dict[Path, Example]:
+        """The examples that these revisions change, as they will be."""
+        changed = {}
+        for path, example in self._by_file().items() if revisions else ():
+            prompt = revised(example["prompt"], _taught_reply(example), revisions)
+            if prompt != example["prompt"]:
+                changed[path] = _parse(path, _line_of(example | {"prompt": prompt}))
+        return changed
+
+    def _write(self, example: Example, saved_at_s: float | None) -> Path:
+        file = self.folder / f"{example_id(example)}.jsonl"
+        write_whole(file, _line_of(example))
+        if saved_at_s is not None:
+            os.utime(file, (saved_at_s, saved_at_s))
+        return file
 
     def read(self) -> dict[str, Example]:
         """Returns the examples by id, oldest first. Raises UsageError if a file is damaged."""
@@ -133,11 +178,13 @@ class SavedExamples:
 
     def delete(self, name: str) -> None:
         """Deletes the example with this id, if it still exists."""
+        for path in self._files_of(name):
+            with file_errors(f"{path} cannot be deleted"):
+                path.unlink(missing_ok=True)
+
+    def _files_of(self, name: str) -> list[Path]:
         # A file that the user has edited by hand no longer has its id as its name.
-        for path, example in self._by_file().items():
-            if example_id(example) == name:
-                with file_errors(f"{path} cannot be deleted"):
-                    path.unlink(missing_ok=True)
+        return [path for path, example in self._by_file().items() if example_id(example) == name]
 
     def _by_file(self) -> dict[Path, Example]:
         contents = ((path, read_whole(path, SAVED_EXAMPLE_BYTES_MAX)) for path in self._sizes())
@@ -162,11 +209,8 @@ def _replaced_by(example: Example, original: str | None, files: Iterable[Path]) 
         if path.name.startswith(same_kind):
             yield path
         elif path.name.startswith(same_prompt):
-            if (data := read_whole(path, SAVED_EXAMPLE_BYTES_MAX)) is None:
-                continue
-            earlier = _parse(path, data)
-            is_corrected = _taught_reply(earlier) == original != _taught_reply(example)
-            if is_corrected or _contradict(example, earlier):
+            data = read_whole(path, SAVED_EXAMPLE_BYTES_MAX)
+            if data is not None and _replaces(example, original, _parse(path, data)):
                 yield path
 
 

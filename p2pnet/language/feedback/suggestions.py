@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -16,6 +17,7 @@ from pydantic import BaseModel, StringConstraints, ValidationError
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import printable
 from p2pnet.errors import NotFoundError, UsageError, file_errors
+from p2pnet.language.feedback.revisions import Revision, revised
 from p2pnet.language.feedback.saved_examples import (
     SAVED_EXAMPLE_BYTES_MAX,
     Example,
@@ -46,6 +48,13 @@ class Suggestion(BaseModel):
         """The training example, which has no name. Raises as `new_example`."""
         return new_example([turn.model_dump() for turn in self.prompt], self.reply)
 
+    def after(self, revisions: Sequence[Revision]) -> Suggestion:
+        """This suggestion, with an edit of its earlier turns."""
+        prompt = revised([turn.model_dump() for turn in self.prompt], self.reply, revisions)
+        result = Suggestion.model_validate(self.model_dump() | {"prompt": prompt})
+        result.example()
+        return result
+
 
 class Suggestions:
     """The suggestions in one data dir. Thread-safe; raises ResourceError if the disk fails."""
@@ -55,21 +64,44 @@ class Suggestions:
         self._saved = SavedExamples(data_dir)
         self._lock = threading.Lock()
 
-    def add(self, suggestion: Suggestion) -> None:
-        """Stores a suggestion. Raises UsageError if it is incomplete, or too many wait."""
+    def add(
+        self, suggestion: Suggestion, original: str = "", revisions: Sequence[Revision] = ()
+    ) -> None:
+        """Stores a suggestion. Raises UsageError if it is incomplete, or too many wait.
+
+        Args:
+            original: the reply that the guest was shown. If that is a suggestion, which only its
+                author knows, this one replaces it.
+            revisions: the guest's edit, for their other suggestions from the same conversation.
+        """
         suggestion.example()
         if not (name := printable(suggestion.name).strip()):
             raise UsageError("a suggestion needs your name: type it")
-        data = suggestion.model_copy(update={"name": name}).model_dump_json().encode()
-        file = self._folder / f"{hashlib.sha256(data).hexdigest()[:_ID_CHARS]}.json"
         with self._lock, file_errors("the suggestion cannot be saved"):
-            if len(self._files()) >= SUGGESTIONS_MAX:
+            waiting, outdated = self._files().values(), set()
+            new = [Suggestion(name=name, prompt=suggestion.prompt, reply=suggestion.reply)]
+            for path in waiting if revisions else ():
+                earlier = _parse(path)
+                if (earlier.prompt, earlier.reply) == (suggestion.prompt, original):
+                    outdated.add(path)
+                elif earlier.name == name and (changed := earlier.after(revisions)) != earlier:
+                    outdated.add(path)
+                    new.append(changed)
+            if len(waiting) - len(outdated) + len(new) > SUGGESTIONS_MAX:
                 raise UsageError(
                     f"{SUGGESTIONS_MAX} suggestions are waiting: ask the person who invited you "
                     "to review them"
                 )
+            contents = [each.model_dump_json().encode() for each in new]
+            if max(map(len, contents)) > SAVED_EXAMPLE_BYTES_MAX:
+                raise UsageError("this conversation is too long: ask again in a new chat")
             self._folder.mkdir(mode=0o700, exist_ok=True)
-            write_whole(file, data)
+            for data in contents:
+                file = self._folder / f"{hashlib.sha256(data).hexdigest()[:_ID_CHARS]}.json"
+                write_whole(file, data)
+                outdated.discard(file)
+            for path in outdated:
+                path.unlink(missing_ok=True)
 
     def count(self) -> int:
         """How many suggestions wait."""
