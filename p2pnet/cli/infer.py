@@ -85,8 +85,8 @@ def infer(
 
     JSON: {"shape", "seconds", "missing"}. `missing` lists {"first", "last", "reason", "vnode",
     "host"}, with inclusive indexes from 0; `vnode` and `host` may be null. A language model adds
-    `added`, the new columns, and these numbers of rows: {"rows", "resumed", "empty", "too_long",
-    "cut_off"}.
+    each one's `place` in the input, the new columns as `added`, and these numbers of rows: {"rows",
+    "resumed", "empty", "too_long", "cut_off"}.
     """
     from p2pnet.client.inference.prompt_choice import store_choice
     from p2pnet.data.table_writers import WRITTEN_SUFFIXES
@@ -146,10 +146,11 @@ def _write_replies(
         raise
     common.print(found, _reply_lines(found, output))
     if found["too_long"]:
-        rows = listed([str(each["first"] + 1) for each in found["missing"]], MISSING_SHOWN)
+        rows = listed([each["place"] for each in found["missing"]], MISSING_SHOWN, "; ")
         raise UsageError(
             f"{output} lacks a reply in {counted(found['too_long'], 'row')} too long for "
-            f"{network.name} or its host's memory: shorten row {rows}, not counting the header"
+            f"{network.name} or its host's memory: shorten {rows}. The same command then "
+            "keeps the other replies"
         )
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import chain, count
 
 from p2pnet.base.command_advice import columns_value
 from p2pnet.data.labels import normalize_name, places
@@ -25,12 +26,15 @@ class Selection:
     `label`: the label column; "" for the one named like `LABELS`. `columns`: the feature columns,
     in order; () for all others. `needs_labels`: if False, the table may lack a label column.
     `is_task`: whether a language model learns it as a task; None if its replies decide that.
+    `sheet`: of a workbook; "" for the first that has the columns. It selects no column, so it does
+    not count in comparisons.
     """
 
     label: str = ""
     columns: tuple[str, ...] = ()
     needs_labels: bool = True
     is_task: bool | None = None
+    sheet: str = field(default="", compare=False)
 
 
 ALL_COLUMNS = Selection()
@@ -78,14 +82,19 @@ def columns_flag(names: Sequence[str]) -> str:
     return f"--columns {shlex.quote(value) if len(value) < _FLAG_MAX else 'NAME,NAME…'}"
 
 
+def column_key(name: str) -> str:
+    """What is equal for two spellings of a column's name."""
+    return normalize_name(name).casefold()
+
+
 def unique_names(names: Sequence[str]) -> list[str]:
     """Names unnamed and duplicate columns, as pandas does."""
-    found: list[str] = []
+    found: dict[str, None] = {}
     for at, name in enumerate(names):
         name = name or f"Unnamed: {at}"
-        free = (name, *(f"{name}.{number}" for number in range(1, len(names))))
-        found.append(next(candidate for candidate in free if candidate not in found))
-    return found
+        free = chain([name], (f"{name}.{number}" for number in count(1)))
+        found[next(candidate for candidate in free if candidate not in found)] = None
+    return list(found)
 
 
 def _label_column(path: object, names: Sequence[str], choice: Selection) -> int:

@@ -391,6 +391,7 @@ def _csv_texts(
         first = csv_header(name, raw, lambda *_: True)
         raise _no_column(column, first.names if first else ())
     key = next(each for each in header.names if each.lower() == column.lower())
+    header.check_unique(file, [key])
     for line, row in csv_records(name, raw, file, header):
         yield LINE, line, row[key]
 

@@ -8,7 +8,8 @@ import io
 import json
 import re
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import islice
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple, TextIO, cast
 
 from p2pnet.base.text import encoding_of, not_utf8
+from p2pnet.data.column_selection import column_key, unique_names
 from p2pnet.errors import MalformedError, UsageError
 
 Numbered = tuple[str, int, str]
@@ -238,17 +240,39 @@ class _JsonValues:
 
 
 class Header(NamedTuple):
-    """A table's column names, which end in `line`. Unless `is_spaced`, a cell's spaces are text."""
+    """A table's column names, which end in `line`.
+
+    Attributes:
+        names: "" for a column that is not read, since it has no name or is hidden.
+        headings: as they were written.
+        is_spaced: if not, a cell's leading spaces are text.
+    """
 
     line: int
-    separator: str
     names: list[str]
-    is_spaced: bool
+    headings: list[str]
+    separator: str = ","
+    is_spaced: bool = False
 
-    def check_unique(self, file: str) -> None:
-        """Raises UsageError if two columns have the same name."""
-        if len({name.lower() for name in self.names if name}) < sum(map(bool, self.names)):
-            raise UsageError(f"{file} has two columns of one name: rename one")
+    def numbered_names(self) -> list[str]:
+        """The names, of which a repeated one gets a number."""
+        unique = iter(unique_names([name for name in self.names if name]))
+        return [name and next(unique) for name in self.names]
+
+    def check_unique(self, file: str, used: Collection[str]) -> None:
+        """Raises UsageError if two columns have one of the `used` names."""
+        counts = Counter(map(column_key, filter(None, self.names)))
+        for name in sorted(used):
+            if counts[column_key(name)] > 1:
+                raise UsageError(f"{file} has two columns named {name!r}: rename one")
+
+
+def named_cells(where: str, header: Header, keys: list[str], cells: list[str]) -> dict[str, str]:
+    """A row's cells by `Header.numbered_names`. Raises UsageError if it is the header again."""
+    row = {key: cell for key, cell in zip(keys, cells, strict=False) if key}
+    if list(row.values()) == [name for name in header.names if name]:
+        raise UsageError(f"{where}, repeats the columns' names: leave it out")
+    return row
 
 
 def first_header(
@@ -276,10 +300,14 @@ def _csv_candidates(lines: list[str]) -> Iterator[tuple[Header, Iterator[list[st
             declared = line.strip()[-1]
             continue
         separator = declared or _separator_of(line)
-        rest = (line.lstrip("# "), *lines[at + 1 :])  # numpy.savetxt writes "# " in front
-        rows = _csv_reader((f"{each}\n" for each in rest), delimiter=separator)
-        names = [cell.strip() for cell in next(rows)]  # which may span several lines
-        yield Header(at + rows.line_num, separator, names, f"{separator} " in line), rows
+        rest = (f"{each}\n" for each in lines[at:])
+        is_spaced = f"{separator} " in line
+        rows = _csv_reader(rest, delimiter=separator, skipinitialspace=is_spaced)
+        headings = next(rows)  # which may span several lines
+        names = [cell.strip() for cell in headings]
+        if names:
+            names[0] = names[0].lstrip("# ")  # numpy.savetxt writes "# " in front
+        yield Header(at + rows.line_num, names, headings, separator, is_spaced), rows
 
 
 def _csv_reader(lines: Iterable[str], **dialect: Any) -> Any:
@@ -302,7 +330,7 @@ def csv_rows(
     Raises:
         UsageError, MalformedError: the file is not CSV.
     """
-    above, separator, _, is_spaced = header
+    above, separator = header.line, header.separator
     lines: list[str] = []  # of the current row
 
     def read(file: TextIO) -> Iterator[str]:
@@ -313,10 +341,11 @@ def csv_rows(
                 yield text
 
     with open_decoded(path, raw) as file:
-        rows = _csv_reader(read(file), delimiter=separator, skipinitialspace=is_spaced, strict=True)
+        rows = _csv_reader(read(file), delimiter=separator, skipinitialspace=header.is_spaced)
         line = above + 1
         try:
             for parsed in rows:
+                _check_quotes(lines, header)
                 for at, cells in enumerate(_unquoted_rows(lines, header) or [parsed], start=line):
                     if any(map(str.strip, cells)):
                         yield at, cells
@@ -326,13 +355,23 @@ def csv_rows(
             raise UsageError(f"{name}, line {line}, is not CSV: {error}") from None
 
 
+def _check_quotes(lines: list[str], header: Header) -> None:
+    """Raises csv.Error if a row's quote is not closed, or more than spaces follow it."""
+    if '"' in (text := "".join(lines)):
+        text = re.sub(rf'" +(?={re.escape(header.separator)}|$)', '"', text)
+        dialect: Any = {"delimiter": header.separator, "skipinitialspace": header.is_spaced}
+        next(csv.reader([text], strict=True, **dialect))
+
+
 def csv_records(
     path: Path, raw: IO[bytes], name: str, header: Header
 ) -> Iterator[tuple[int, dict[str, str]]]:
-    """Like `csv_rows`, with the cells by column."""
-    header.check_unique(name)
+    """Like `csv_rows`, with the cells by `Header.numbered_names`."""
+    keys = header.numbered_names()
     for line, cells in csv_rows(path, raw, name, header):
-        yield line, _csv_row(f"{name}, line {line}", header.names, cells, header.separator)
+        where = f"{name}, line {line}"
+        check_width(where, header, cells)
+        yield line, named_cells(where, header, keys, cells)
 
 
 def _unquoted_rows(lines: list[str], header: Header) -> list[list[str]]:
@@ -347,17 +386,16 @@ def _unquoted_rows(lines: list[str], header: Header) -> list[list[str]]:
     return rows if are_full else []
 
 
-def _csv_row(where: str, names: list[str], cells: list[str], separator: str) -> dict[str, str]:
-    named = max(at for at, name in enumerate(names) if name) + 1
+def check_width(where: str, header: Header, cells: list[str]) -> None:
+    """Raises UsageError if a CSV row's cells may have moved to other columns."""
+    if len(cells) == len(header.names):
+        return
+    named = max(at for at, name in enumerate(header.names) if name) + 1
     if any(cells[named:]) or len(cells) < named:
         raise UsageError(
             f"{where}, has {len(cells)} columns, not {named} as their names: put texts that "
-            f"contain {separator!r} or a line break in double quotes"
+            f"contain {header.separator!r} or a line break in double quotes"
         )
-    row = {name: cell for name, cell in zip(names, cells, strict=False) if name}
-    if list(row.values()) == [name for name in names if name]:
-        raise UsageError(f"{where}, repeats the columns' names: leave it out")
-    return row
 
 
 # Parquet

@@ -4,8 +4,9 @@
     s3://bucket/sales/year=2026/*
     hf://datasets/owner/name#config=en&split=test
 
-After `#` come the label column, the feature or text columns, the file's SHA-256, and a dataset's
-config and split. `task=yes` or `task=no` says whether a language model learns a table as a task.
+After `#` come the label column, the feature or text columns, a workbook's sheet, the file's
+SHA-256, and a dataset's config and split. `task=yes` or `task=no` says whether a language model
+learns a table as a task.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from p2pnet.v1.records_pb2 import Source
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
-_KEYS = "sha256|label|columns|config|split|task"
+_KEYS = "sha256|label|columns|sheet|config|split|task"
 _WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
 # A reference: "text:", a place, and a selection.
 _SOURCE = re.compile(
@@ -74,19 +75,22 @@ def parse_reference(ref: str) -> Reference:
     if (task := wanted.get("task")) not in (None, "yes", "no"):
         raise UsageError(f"{public_source(ref)}: write task=yes or task=no")
     is_task = None if task is None else task == "yes"
-    choice = Selection(unquote(wanted.get("label", "")), columns, is_task=is_task)
-    config, split = (unquote(wanted.get(key, "")) for key in ("config", "split"))
+    label, sheet, config, split = (
+        unquote(wanted.get(key, "")) for key in ("label", "sheet", "config", "split")
+    )
+    choice = Selection(label, columns, is_task=is_task, sheet=sheet)
     return Reference(match[1], rows, wanted.get("sha256", ""), choice, config, split)
 
 
-def with_choice(ref: str, label: str = "", columns: Sequence[str] = ()) -> str:
-    """Adds a selection of table columns to a reference."""
+def with_choice(ref: str, label: str = "", columns: Sequence[str] = (), sheet: str = "") -> str:
+    """Adds a selection of table columns, and of their sheet, to a reference."""
     place, _ = rows_of(share_of(ref)[0])
     known = parse_reference(re.sub("[#&]weight=[^#&]*", "", place))
     if (label and known.choice.label) or (columns and known.choice.columns):
         raise UsageError(f"{ref} names columns already: leave out --columns and --label")
     wanted = [f"label={quote(label)}"] if label else []
     wanted += [f"columns={','.join(map(quote, columns))}"] if columns else []
+    wanted += [f"sheet={quote(sheet)}"] if sheet else []
     if not wanted:
         return ref
     mark = "#" if known.place == place else "&"

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from datetime import date, time
+from functools import lru_cache
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from p2pnet.base.text import counted, listed, printable
+from p2pnet.data.column_selection import column_key as column_key
 from p2pnet.data.files import read_errors
-from p2pnet.data.labels import normalize_name
 from p2pnet.data.record_files import (
     JSON_SUFFIXES,
     LINE,
@@ -19,22 +24,26 @@ from p2pnet.data.record_files import (
     Header,
     IsHeader,
     check_line,
+    check_width,
     csv_header,
-    csv_records,
     csv_rows,
     first_header,
     json_records,
+    named_cells,
     open_decoded,
     parquet_records,
     plain_suffix,
 )
-from p2pnet.data.sheets import SHEETS, sheet_rows
+from p2pnet.data.sheets import SHEETS, Cell, Sheet, read_sheets
 from p2pnet.errors import UsageError
+
+log = logging.getLogger(__name__)
 
 CSV, PARQUET = (".csv", ".tsv"), ".parquet"
 TABLE_ROW_SUFFIXES = (*JSON_SUFFIXES, *CSV, PARQUET, *SHEETS)
 FIRST_ROWS = 100  # which show what a table has
 _START_CHARS = 4096
+_TOP_ROWS = 32  # of a sheet, which has its header among them
 
 
 class TableRow(NamedTuple):
@@ -48,18 +57,20 @@ class TableRow(NamedTuple):
 class Table:
     """A file's rows, which can be read any number of times. Everything raises UsageError.
 
-    Cells are texts in CSV files and workbooks, and otherwise JSON values. Only a workbook is held
-    in memory.
+    Cells are texts in CSV files and workbooks, and otherwise JSON values. A text is a `Cell` if it
+    shows a number, a date or an error.
 
     Args:
         name: the file's, for messages.
         wanted: some columns, by which the header is found below a title.
         is_header: recognizes the header instead, if more is known about the rows. Then `wanted`
             only chooses among a workbook's sheets.
+        sheet: chooses among them instead.
 
     Attributes:
         columns: their names; of JSON, the keys of the first rows.
         header: of a CSV file or a workbook.
+        sheet, sheets: the name of the one that is read, and those of all visible ones.
         share_read: how far `rows` has come, from 0 to 1.
     """
 
@@ -69,13 +80,20 @@ class Table:
         name: str = "",
         wanted: Sequence[str] = (),
         is_header: IsHeader | None = None,
+        sheet: str = "",
     ) -> None:
         self._path, self.name, self._suffix = path, name or str(path), plain_suffix(path)
-        self._sheet: list[list[str]] = []
-        self.share_read, self.separator = 0.0, ","
-        if self._suffix in (*CSV, *SHEETS):
+        self._sheet: Sheet | None = None
+        self._notes: list[str] = []
+        self.share_read, self.separator, self.sheet, self.sheets = 0.0, ",", "", list[str]()
+        self.has_header = self._suffix in (*CSV, *SHEETS)
+        if self._suffix in SHEETS:
+            self._choose_sheet(sheet, wanted)
+        elif sheet:
+            raise UsageError(f"{self.name} is not a workbook: leave out sheet=")
+        if self.has_header:
             self.header = self._find_header(wanted, is_header)
-            self.columns = [column for column in self.header.names if column]
+            self.columns = [column for column in self.header.numbered_names() if column]
             self.separator = self.header.separator
         elif self._suffix in TABLE_ROW_SUFFIXES:
             first = islice(self.rows(), FIRST_ROWS)
@@ -83,56 +101,108 @@ class Table:
         else:
             raise UsageError(f"{self.name} is not a table: give a .csv, .xlsx, .jsonl or .parquet")
 
-    def rows(self) -> Iterator[TableRow]:
-        """Yields the rows that are not empty."""
-        if self._suffix in SHEETS:
-            for row in sheet_records(self._sheet, self.name, self.header):
-                self.share_read = row.number / len(self._sheet)
+    def rows(self, used: Collection[str] = ()) -> Iterator[TableRow]:
+        """Yields the rows that are not empty.
+
+        Args:
+            used: the columns that must be unambiguous, and free of errors.
+        """
+        for row, _ in self.whole_rows(used):
+            if not self._sheet or any(cell.strip() for cell in row.cells.values()):
                 yield row
+
+    def whole_rows(self, used: Collection[str] = ()) -> Iterator[tuple[TableRow, list[str]]]:
+        """Like `rows`, each with the cells under all of the header's `headings`, if it has one."""
+        if not self.has_header:
+            yield from ((row, []) for row in self._records())
             return
-        with read_errors(Path(self.name)), self._path.open("rb") as raw:
-            size = max(1, self._path.stat().st_size)
-            for row in self._rows_in(raw):
-                self.share_read = min(1.0, raw.tell() / size)
-                yield row
+        self.header.check_unique(self.name, used)
+        keys, unit = self.header.numbered_names(), ROW if self._sheet else LINE
+        checked = [key for key in self.columns if column_key(key) in set(map(column_key, used))]
+        for number, cells in self._cell_lists():
+            where = f"{self.name}, {unit} {number}"
+            check_width(where, self.header, cells)
+            named = named_cells(where, self.header, keys, cells)
+            for key in checked:
+                check_cell(self.name, named[key])
+            yield TableRow(unit, number, named), cells
 
     def cell_lists(self) -> Iterator[tuple[int, list[str]]]:
         """Like `rows` of a CSV file or a workbook, for columns whose names may be absent or equal.
 
-        Yields each row's number, and however many cells it has.
+        Yields each row's number, and however many cells it has. Numbers have their full precision,
+        whatever a sheet shows.
         """
-        if self._suffix in SHEETS:
-            yield from _sheet_cells(self._sheet, self.header)
+        for number, cells in self._cell_lists():
+            if row_width(cells := _unformatted(self._sheet, cells) if self._sheet else cells):
+                yield number, cells
+
+    def hidden_rows(self) -> int:
+        """How many filled rows a sheet does not show."""
+        return self._sheet.hidden_rows if self._sheet else 0
+
+    def hidden_columns(self) -> list[int]:
+        """The indexes of the `headings` that a sheet does not show."""
+        return self._sheet.hidden if self._sheet else []
+
+    def _cell_lists(self) -> Iterator[tuple[int, list[str]]]:
+        if self._sheet:
+            _warn_once(self.name, *self._notes)
+            for number, cells in self._sheet.rows():
+                self.share_read = number / self._sheet.last_row
+                if number > self.header.line:
+                    yield number, cells
             return
         with read_errors(Path(self.name)), self._path.open("rb") as raw:
-            yield from csv_rows(self._path, raw, self.name, self.header)
+            size = max(1, self._path.stat().st_size)
+            for row in csv_rows(self._path, raw, self.name, self.header):
+                self.share_read = min(1.0, raw.tell() / size)
+                yield row
 
-    def _rows_in(self, raw: IO[bytes]) -> Iterator[TableRow]:
-        if self._suffix in CSV:
-            for line, cells in csv_records(self._path, raw, self.name, self.header):
-                yield TableRow(LINE, line, cells)
-        elif self._suffix == PARQUET:
-            yield from _parquet_rows(raw, self.name)
+    def _records(self) -> Iterator[TableRow]:
+        with read_errors(Path(self.name)), self._path.open("rb") as raw:
+            size = max(1, self._path.stat().st_size)
+            read = _parquet_rows if self._suffix == PARQUET else self._json_rows
+            for row in read(raw, self.name):
+                self.share_read = min(1.0, raw.tell() / size)
+                yield row
+
+    def _json_rows(self, raw: IO[bytes], name: str) -> Iterator[TableRow]:
+        for unit, number, text in json_records(self._path, raw, name):
+            where = f"{name}, {unit} {number}"
+            yield TableRow(unit, number, _json_object(where, check_line(text, number)))
+
+    def _choose_sheet(self, name: str, wanted: Sequence[str]) -> None:
+        with read_errors(Path(self.name)):
+            sheets = read_sheets(self._path)
+        if not sheets:
+            raise UsageError(f"{self.name} has no visible cells: fill or unhide a sheet")
+        self.sheets = [sheet.name for sheet in sheets]
+        if name:
+            fitting = (sheet for sheet in sheets if column_key(sheet.name) == column_key(name))
         else:
-            for unit, number, text in json_records(self._path, raw, self.name):
-                where = f"{self.name}, {unit} {number}"
-                yield TableRow(unit, number, _json_object(where, check_line(text, number)))
+            fitting = (sheet for sheet in sheets if _sheet_header(sheet, _has_all(wanted)))
+        self._sheet = next(fitting, None if name else sheets[0])
+        if self._sheet is None:
+            raise UsageError(
+                f"{self.name} has no visible cells in a sheet {name!r}: choose among "
+                f"{listed(self.sheets)}"
+            )
+        self.sheet = self._sheet.name
+        if len(sheets) > 1 and not name:
+            self._notes.append(
+                f"using the sheet {self.sheet} of {listed(self.sheets)}; #sheet=NAME after the "
+                "file's name chooses another"
+            )
+        if self._sheet.hidden_rows:
+            self._notes.append(f"leaving out {counted(self._sheet.hidden_rows, 'hidden row')}")
 
     def _find_header(self, wanted: Sequence[str], is_header: IsHeader | None) -> Header:
-        keys = {column_key(name) for name in wanted if name}
-
-        def has_wanted(names: list[str], _: object) -> bool:
-            return bool(keys) and keys <= set(map(column_key, names))
-
-        def fits_next_row(names: list[str], below: list[list[str]]) -> bool:
-            return sum(map(bool, names)) > 1 and 0 < row_width(below[0]) <= row_width(names)
-
-        usual: list[IsHeader] = [has_wanted, fits_next_row, lambda names, _: any(names)]
+        usual: list[IsHeader] = [_has_all(wanted), _fits_rows_below, lambda names, _: any(names)]
         tests = [is_header] if is_header else usual
         with read_errors(Path(self.name)), self._path.open("rb") as raw:
-            if self._suffix in SHEETS:
-                self._sheet = sheet_rows(self._path, lambda rows: sheet_header(rows, has_wanted))
-                found = (sheet_header(self._sheet, test) for test in tests)
+            if sheet := self._sheet:
+                found = (_sheet_header(sheet, test) for test in tests)
             else:
                 found = (csv_header(self._path, raw, test) for test in tests)
             if header := next(filter(None, found), None):
@@ -143,9 +213,32 @@ class Table:
         raise UsageError(f"{self.name} needs a first line with the columns' names")
 
 
-def column_key(name: str) -> str:
-    """What is equal for two spellings of a column's name."""
-    return normalize_name(name).casefold()
+def _has_all(wanted: Sequence[str]) -> IsHeader:
+    keys = {column_key(name) for name in wanted if name}
+    return lambda names, _: bool(keys) and keys <= set(map(column_key, names))
+
+
+def _fits_rows_below(names: list[str], below: list[list[str]]) -> bool:
+    """Above a blank row, a line such as "Exported:,May 2026" is a title if names follow."""
+    following = first_filled(below)
+    if not row_width(below[0]) and _are_names(following) and not _are_names(names):
+        return False
+    return sum(map(bool, names)) > 1 and 0 < row_width(following) <= row_width(names)
+
+
+def _are_names(cells: list[str]) -> bool:
+    return not any(re.search(r"\b\d+\b|[:.?!]$", cell.strip()) for cell in cells)
+
+
+def first_filled(rows: list[list[str]]) -> list[str]:
+    """The first row that is not blank; [] if there is none."""
+    return next(filter(row_width, rows), [])
+
+
+def check_cell(file: object, cell: str) -> None:
+    """Raises UsageError if a cell shows an error, or is a formula without a result."""
+    if isinstance(cell, Cell) and cell.problem:
+        raise UsageError(f"{file}, {cell.problem}")
 
 
 def cell_text(value: Any) -> str:
@@ -176,30 +269,39 @@ def _json_object(where: str, text: str) -> dict[str, Any]:
 # Workbooks
 
 
-def sheet_header(rows: Sequence[list[str]], is_header: IsHeader) -> Header | None:
-    """`first_header` of the result of `sheet_rows`."""
-    candidates = (
-        (Header(number, ",", [cell.strip() for cell in row], False), islice(rows, number, None))
-        for number, row in enumerate(rows, start=1)
-        if any(row)
-    )
-    return first_header(candidates, is_header)
+@lru_cache(maxsize=64)
+def _warn_once(file: str, *notes: str) -> None:
+    for note in notes:
+        log.warning("%s: %s", file, printable(note))
 
 
-def _sheet_cells(rows: Sequence[list[str]], header: Header) -> Iterator[tuple[int, list[str]]]:
-    below = enumerate(rows[header.line :], start=header.line + 1)
-    return ((number, row) for number, row in below if row_width(row))
+def _sheet_header(sheet: Sheet, is_header: IsHeader) -> Header | None:
+    top = list(islice(sheet.rows(), _TOP_ROWS))
+
+    def below(at: int) -> Iterator[list[str]]:
+        for (before, _), (number, cells) in pairwise(top[at:]):
+            yield from [[]] * (number > before + 1)
+            yield _unformatted(sheet, cells)
+
+    def header(number: int, cells: list[str]) -> Header:
+        names = ["" if at in hidden else cell.strip() for at, cell in enumerate(cells)]
+        return Header(number, names, cells)
+
+    hidden = set(sheet.hidden)
+    return first_header(((header(*row), below(at)) for at, row in enumerate(top)), is_header)
 
 
-def sheet_records(rows: Sequence[list[str]], name: str, header: Header) -> Iterator[TableRow]:
-    """Like `csv_records`, for the result of `sheet_rows`."""
-    header.check_unique(name)
-    for number, row in _sheet_cells(rows, header):
-        cells = {column: cell for column, cell in zip(header.names, row, strict=True) if column}
-        if list(cells) == list(cells.values()):
-            raise UsageError(f"{name}, row {number}, repeats the columns' names: leave it out")
-        if any(cell.strip() for cell in cells.values()):
-            yield TableRow(ROW, number, cells)
+def _unformatted(sheet: Sheet, cells: list[str]) -> list[str]:
+    """A row with all digits of its numbers, and with blanks in its hidden columns."""
+    found = [
+        cell_text(cell.value)
+        if isinstance(cell, Cell) and type(cell.value) in (int, float)
+        else cell
+        for cell in cells
+    ]
+    for at in sheet.hidden:
+        found[at] = ""
+    return found
 
 
 # Arrow
@@ -265,4 +367,6 @@ def _plain(value: Any, kind: Any) -> Any:
         return [_plain(item, getattr(kind, "value_type", None)) for item in value]
     if isinstance(value, bytes):
         return {"bytes": len(value)}
+    if isinstance(value, date | time):
+        return Cell(str(value), value)
     return value if value is None or isinstance(value, str | int | float) else str(value)

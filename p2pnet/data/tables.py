@@ -29,8 +29,8 @@ from p2pnet.data.column_selection import (
 )
 from p2pnet.data.columns import Array, Column
 from p2pnet.data.labels import finite, normalize_name
-from p2pnet.data.sheets import SHEETS
-from p2pnet.data.table_rows import Table, column_key, row_width
+from p2pnet.data.sheets import SHEETS, Cell
+from p2pnet.data.table_rows import Table, check_cell, column_key, row_width
 from p2pnet.errors import UsageError
 
 Rows = list[tuple[int, tuple[str, ...]]]
@@ -61,7 +61,9 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
         return _parquet(path, file, choice)
     if path.stat().st_size > TEXT_BYTES_MAX:
         raise UsageError(f"{path} has over {TEXT_BYTES_MAX >> 30} GiB: save it as .npz")
-    table = Table(path, "", (*choice.columns, choice.label), partial(_is_header, choice))
+    table = Table(
+        path, "", (*choice.columns, choice.label), partial(_is_header, choice), choice.sheet
+    )
     header = table.header.names
     names = unique_names([normalize_name(name) for name in header[: row_width(header)]])
     rows = _rows(table, len(names))
@@ -82,6 +84,7 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
         try:
             return _number(cell, marks[at])
         except ValueError as error:
+            check_cell(path, cell)
             instead = "" if choice.columns else " (--columns selects others)"
             raise ColumnsError(
                 f"{path}, line {line}, column {names[at]}: {error}{instead}"
@@ -89,6 +92,7 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
 
     def label(line: int, cell: str) -> str:
         """Returns a cell's label. A number is normalized, so that `1,5` becomes `1.5`."""
+        check_cell(path, cell)
         if cell.isdecimal():
             return cell
         if not cell:
@@ -137,7 +141,7 @@ def _rows(table: Table, width: int) -> Rows:
             raise UsageError(
                 f"{table.name}, line {line}, has {count} columns, not {width} as their names"
             )
-        rows.append((line, tuple(map(str.strip, cells[:width]))))
+        rows.append((line, tuple(map(_stripped, cells[:width]))))
     if not rows:
         raise UsageError(f"{table.name} has no rows below the columns' names")
     line, last = rows[-1]
@@ -146,9 +150,15 @@ def _rows(table: Table, width: int) -> Rows:
     return rows
 
 
+def _stripped(cell: str) -> str:
+    return cell if isinstance(cell, Cell) else cell.strip()
+
+
 def _is_text(rows: Rows, at: int, decimal: str) -> bool:
     """Whether none of a column's first cells is a number."""
     for _, row in rows[:_CELLS_TRIED]:
+        if isinstance(cell := row[at], Cell) and cell.problem:  # which is reported with its place
+            return False
         with suppress(ValueError):
             _number(row[at], decimal)
             return False

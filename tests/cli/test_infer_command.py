@@ -198,10 +198,10 @@ def test_a_table_goes_to_the_model_that_chat_would_use(
     model.who_answers.return_value = "It runs here."
     model.infer_table.return_value = {
         "rows": 3, "seconds": 1.0, "added": ["reply"], "resumed": 0, "empty": 0, "cut_off": 1,
-        "too_long": 1, "missing": [{"first": 1}],
+        "too_long": 1, "missing": [{"place": "a.csv, line 3"}],
     }  # fmt: skip
     done = run(infer, "club", "--input", "a.csv", "--output", str(tmp_path / "b.xlsx"), "--local")
     client.chat_model.assert_called_once_with("club", local=True)
     assert "It runs here." in done.stderr
     assert "cut off in 1 row: raise --reply-length" in done.stdout
-    assert "shorten row 2" in str(done.exception)
+    assert "shorten a.csv, line 3." in str(done.exception)

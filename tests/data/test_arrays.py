@@ -379,7 +379,7 @@ def test_workbook_gives_its_first_nonempty_sheet_at_full_precision(
     found = open_samples(str(path))
     assert found.x.tolist() == [[np.float32(0.1234567), 1], [2, 0]]
     assert found.names[:2] == (("7", "x"), ("a b", "c"))
-    assert "the first of the sheets May, notes" in caplog.text
+    assert "using the sheet May of May, notes" in caplog.text
     path.write_bytes(b"PK no workbook")
     with pytest.raises(UsageError, match="cannot be read"):
         open_data(str(path))

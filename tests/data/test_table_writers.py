@@ -1,7 +1,11 @@
 """Written tables keep their cells, also after an interruption, and hold no formula."""
 
+from datetime import date, datetime
+
 import openpyxl
+import pyarrow as pa
 import pytest
+from pyarrow import parquet
 
 from p2pnet.data.table_rows import Table
 from p2pnet.data.table_writers import WRITTEN_SUFFIXES, TableLayout, table_writer
@@ -52,3 +56,18 @@ def test_a_workbook_keeps_texts_as_texts(tmp_path):
 def test_parquet_types_suit_all_rows(tmp_path):
     write(path := tmp_path / "out.parquet", [{"a": 1, "b": 1}, {"a": 1.5, "b": [2], "c": True}])
     assert read(path) == [{"a": 1.0, "b": "1", "c": None}, {"a": 1.5, "b": "[2]", "c": True}]
+
+
+def test_a_workbook_has_the_whole_of_a_text_with_escapes(tmp_path):
+    rows = [{"body": "one line of a mail\r\n" * 1500, "escape": "_x000D_"}]
+    write(path := tmp_path / "out.xlsx", rows)
+    assert read(path) == rows
+
+
+def test_parquet_dates_stay_dates(tmp_path):
+    table = pa.table({"day": [date(2026, 3, 4)], "moment": [datetime(2026, 3, 4, 19)]})
+    parquet.write_table(table, source := tmp_path / "in.parquet")
+    write(path := tmp_path / "out.parquet", read(source))
+    assert parquet.read_table(path).equals(table)
+    write(path := tmp_path / "out.xlsx", read(source))
+    assert all(cell.is_date for cell in openpyxl.load_workbook(path).active[2])

@@ -15,7 +15,7 @@ from p2pnet.platforms.files import lock, open_shared
 from p2pnet.platforms.temporary import is_own_temporary
 
 FOLDER_KEPT_S = 3600.0
-SPREADSHEET_BYTES_MAX = 16 << 20  # a workbook is unpacked in the node's memory
+SPREADSHEET_BYTES_MAX = 16 << 20
 _FOLDER_PREFIX = "p2pnet-dashboard-"
 
 

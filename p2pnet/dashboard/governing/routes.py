@@ -125,9 +125,10 @@ class GoverningRoutes:
         return web.json_response({}, status=202)
 
     async def upload(self, request: web.Request) -> web.Response:
-        """POST /uploads?name=FILE, with a spreadsheet as the body. It stays on this machine."""
-        name, folders = request.query.get("name", ""), self._files.uploads
-        return web.json_response(await spreadsheets.receive(folders, name, request.content))
+        """POST /uploads?name=FILE&sheet=NAME, with a spreadsheet, which stays on this machine."""
+        name, sheet = request.query.get("name", ""), request.query.get("sheet", "")
+        found = await spreadsheets.receive(self._files.uploads, name, sheet, request.content)
+        return web.json_response(found)
 
     async def preview(self, request: web.Request) -> web.Response:
         """POST /uploads/preview: what the action `contribute` would share, given its values."""

@@ -7,6 +7,7 @@ import json
 import re
 import unicodedata
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -30,7 +31,9 @@ PREVIEWED_ROWS = 5
 _STEM_CHARS_MAX = 40
 
 
-async def receive(folders: TemporaryFolders, name: str, body: StreamReader) -> dict[str, Any]:
+async def receive(
+    folders: TemporaryFolders, name: str, sheet: str, body: StreamReader
+) -> dict[str, Any]:
     """Stores a file. Returns its columns, with a guess of the inputs and the reply.
 
     Raises:
@@ -39,10 +42,7 @@ async def receive(folders: TemporaryFolders, name: str, body: StreamReader) -> d
     name = _file_name(name)
     with folders.new() as (upload, folder):
         await _write(folder / name, body)
-        try:
-            return {"upload": upload, "file": name} | await cancellable(_describe, folder / name)
-        except UsageError as error:  # the user does not know the temporary folder
-            raise UsageError(str(error).replace(str(folder / name), name)) from None
+        return {"upload": upload, "file": name} | await cancellable(describe, folder / name, sheet)
 
 
 def _file_name(given: str) -> str:
@@ -68,8 +68,19 @@ async def _write(path: Path, body: StreamReader) -> None:
         await asyncio.to_thread(path.write_bytes, data)
 
 
-def _describe(path: Path) -> dict[str, Any]:
-    table = Table(path, path.name)
+def describe(path: Path, sheet: str = "") -> dict[str, Any]:
+    """The columns of a table or of one of its sheets. Blocks, and raises UsageError.
+
+    Unless a sheet is named, it is the first with examples.
+    """
+    table = Table(path, path.name, sheet=sheet)
+    for other in () if sheet else table.sheets:
+        with suppress(UsageError):
+            return _columns(Table(path, path.name, sheet=other))
+    return _columns(table)
+
+
+def _columns(table: Table) -> dict[str, Any]:
     if len(table.columns) > SPREADSHEET_COLUMNS_MAX:
         raise UsageError(
             f"this table has over {SPREADSHEET_COLUMNS_MAX} columns: delete those that you do "
@@ -82,12 +93,15 @@ def _describe(path: Path) -> dict[str, Any]:
             "first row and the examples below"
         )
     guess = guess_columns(rows) or Columns(())
-    return {"columns": table.columns, "inputs": guess.inputs, "reply": guess.reply}
+    sheets = {"sheet": table.sheet, "sheets": table.sheets, "hidden_rows": table.hidden_rows()}
+    found = {"columns": table.columns, "inputs": guess.inputs, "reply": guess.reply}
+    return found | sheets if table.sheet else found
 
 
-def preview(path: Path, inputs: Sequence[str], reply: str) -> dict[str, Any]:
+def preview(path: Path, inputs: Sequence[str], reply: str, sheet: str = "") -> dict[str, Any]:
     """Reads the rows as registering them will. Blocks, and raises UsageError."""
-    chosen = Reference(path.name, choice=Selection(reply, tuple(inputs)), files={path.name: path})
+    choice = Selection(reply, tuple(inputs), sheet=sheet)
+    chosen = Reference(path.name, choice=choice, files={path.name: path})
     source = open_table(chosen)
     if source is None or not has_text_inputs(chosen):
         raise UsageError("this input has only numbers or empty cells: choose a column with text")

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -25,17 +26,25 @@ from p2pnet.data.record_files import (
     parquet_records,
     plain_suffix,
 )
-from p2pnet.data.sheets import SHEETS, sheet_rows
-from p2pnet.data.table_rows import CSV, PARQUET, json_values, sheet_header, sheet_records
+from p2pnet.data.sheets import SHEETS
+from p2pnet.data.table_rows import CSV, PARQUET, Table, first_filled, json_values
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.language.data.messages import decoded
 from p2pnet.language.data.questions import PROMPT_KEYS
-from p2pnet.language.data.records import AMBIGUOUS_NUMBER, ANSWER_KEYS, TEXT, form_of
+from p2pnet.language.data.records import (
+    AMBIGUOUS_NUMBER,
+    ANSWER_KEYS,
+    FLAG_KEYS,
+    READ_KEYS,
+    TEXT,
+    form_of,
+)
 from p2pnet.language.data.report import Place
 
 JSON = JSON_SUFFIXES
 RECORD_SUFFIXES = (*JSON, *CSV, PARQUET, *SHEETS)
 _ROWS_SAMPLED = 200  # of a CSV file, to find its decimal mark
+_USED_KEYS = (*READ_KEYS, *FLAG_KEYS)
 _ZERO_LABEL = re.compile(r'"(?:label|Label|LABEL)": ?"?0')
 _AMBIGUOUS = re.compile(r"\D*[1-9]\d{0,2}[.,]\d{3}\D*")
 
@@ -54,12 +63,12 @@ class Row(NamedTuple):
     saved: datetime | None = None
 
 
-def read_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Row]:
+def read_rows(path: Path, raw: IO[bytes], name: str, sheet: str = "") -> Iterator[Row]:
     """Yields the rows of the file `path`, which is open as `raw`. Raises UsageError."""
     suffix = plain_suffix(path)
     reader = _parquet_rows if suffix == PARQUET else _csv_rows if suffix in CSV else json_records
-    if suffix in SHEETS:
-        reader = _sheet_rows
+    if suffix in SHEETS or sheet:
+        reader = partial(_sheet_rows, sheet=sheet)
     with read_errors(Path(name)):
         for unit, number, text in reader(path, raw, name):
             yield Row(
@@ -67,11 +76,11 @@ def read_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Row]:
             )
 
 
-def has_records(path: Path) -> bool:
+def has_records(path: Path, sheet: str = "") -> bool:
     """Whether a file holds conversations or texts rather than a numeric table."""
     if plain_suffix(path) in SHEETS:
         with suppress(UsageError):
-            return sheet_header(sheet_rows(path), _is_record_header) is not None
+            return Table(path, is_header=_is_record_header, sheet=sheet).has_header
     if plain_suffix(path) not in (*CSV, PARQUET):
         return plain_suffix(path) in JSON
     with suppress(OSError), path.open("rb") as raw:  # the table reader reports any error
@@ -155,11 +164,9 @@ def table_row_json(row: Mapping[str, Any], schema: Any = None) -> str:
     return json.dumps(json_values(row, schema), ensure_ascii=False)
 
 
-def _sheet_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Numbered]:
-    rows = sheet_rows(path)
-    if (header := sheet_header(rows, _is_record_header)) is None:
-        raise UsageError(f"{name} needs a first row with names such as Question and Answer")
-    for unit, number, cells in sheet_records(rows, name, header):
+def _sheet_rows(path: Path, raw: IO[bytes], name: str, sheet: str) -> Iterator[Numbered]:
+    table = Table(path, name, is_header=_is_record_header, sheet=sheet)
+    for unit, number, cells in table.rows(_USED_KEYS):
         yield unit, number, json.dumps(cells, ensure_ascii=False)
 
 
@@ -168,6 +175,7 @@ def _csv_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Numbered]:
         raise UsageError(
             f"{name} needs a first line with the columns' names, such as prompt,completion"
         )
+    header.check_unique(name, _USED_KEYS)
     rows = csv_records(path, raw, name, header)
     columns = [column for column in header.names if column.lower() in ANSWER_KEYS]
     first = list(islice(rows, _ROWS_SAMPLED))
@@ -192,7 +200,7 @@ def _is_record_header(names: list[str], rows: list[list[str]]) -> bool:
     """Whether these are the keys of records, unless the table may as well be one of numbers."""
     if form_of(names) == TEXT and not {*names} <= {*TEXT, "id", ""}:
         return False
-    below = rows[0]
+    below = first_filled(rows)
     is_title = sum(map(bool, names)) == 1 and form_of([cell.strip().lower() for cell in below])
     numeric = [name for name, cell in zip(names, below, strict=False) if _is_number(cell)]
     return not is_title and are_record_columns(names, numeric)

@@ -19,6 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import islice
 from numbers import Number
 from pathlib import Path
@@ -191,7 +192,10 @@ class RecordFiles(RecordSource):
         changed: when each file was last changed, by its name.
     """
 
-    def __init__(self, name: str, files: Mapping[str, Path], *, is_download: bool = False) -> None:
+    def __init__(
+        self, name: str, files: Mapping[str, Path], sheet: str = "", *, is_download: bool = False
+    ) -> None:
+        self._sheet = sheet
         self.name, self._names, self._paths = name, list(files), list(files.values())
         self._sizes, self.changed = [], dict[str, datetime]()
         for file, path in files.items():
@@ -214,13 +218,13 @@ class RecordFiles(RecordSource):
 
     def identity(self) -> Any:
         with read_errors(Path(self.name)):
-            return [[str(path), file_identity(path)] for path in self._paths]
+            return [[str(path), file_identity(path), self._sheet] for path in self._paths]
 
     def _all_rows(self) -> Iterator[Row]:
         done, total = 0, max(1, sum(self._sizes))
         for name, path, size in zip(self._names, self._paths, self._sizes, strict=True):
             with read_errors(path), path.open("rb") as raw:
-                for row in read_rows(path, raw, name):
+                for row in read_rows(path, raw, name, self._sheet):
                     self.share_read = min(1.0, (done + raw.tell()) / total)
                     yield row
             done += size
@@ -230,10 +234,10 @@ class RecordFiles(RecordSource):
     ) -> Iterator[tuple[Place, Cells]]:
         done, total = 0, max(1, sum(self._sizes))
         for name, path, size in zip(self._names, self._paths, self._sizes, strict=True):
-            table = Table(path, name, wanted)
+            table = Table(path, name, wanted, sheet=self._sheet)
             if are_needed and (missing := Columns(tuple(wanted)).missing_in(table.columns)):
                 raise UsageError(f"{name} has no column {missing[0]!r}: leave that file out")
-            for unit, number, cells in table.rows():
+            for unit, number, cells in table.rows(wanted if are_needed else ()):
                 self.share_read = (done + size * table.share_read) / total
                 yield Place(name, unit, number), cells
             done += size
@@ -249,13 +253,13 @@ def _is_table_row(row: Any) -> bool:
 class _Download(RecordFiles):
     """The records at a URL. `cleanup` deletes the local file."""
 
-    def __init__(self, url: str, path: Path, cleanup: ExitStack) -> None:
+    def __init__(self, url: str, path: Path, sheet: str, cleanup: ExitStack) -> None:
         weakref.finalize(self, cleanup.close)
-        super().__init__(url, {url: path}, is_download=True)
+        super().__init__(url, {url: path}, sheet, is_download=True)
 
     def identity(self) -> Any:
         with self._paths[0].open("rb") as file:
-            return [self.name, hashlib.file_digest(file, "sha256").hexdigest()]
+            return [self.name, hashlib.file_digest(file, "sha256").hexdigest(), self._sheet]
 
 
 def open_records(named: Reference) -> RecordSource | None:
@@ -264,7 +268,9 @@ def open_records(named: Reference) -> RecordSource | None:
     Raises:
         UsageError: they cannot be read, or the file does not have this SHA-256.
     """
-    if files := _open_files(named, has_records, _may_have_records):
+    if files := _open_files(
+        named, partial(has_records, sheet=named.choice.sheet), _may_have_records
+    ):
         files.check()
     return files
 
@@ -281,19 +287,19 @@ def open_table_files(named: Reference) -> RecordSource | None:
 def _open_files(
     named: Reference, accepts: Callable[[Path], bool], may_accept: Callable[[str], bool]
 ) -> RecordFiles | None:
-    place, sha256 = named.place, named.sha256
+    place, sha256, sheet = named.place, named.sha256, named.choice.sheet
     if named.files:
         if not accepts(first := next(iter(named.files.values()))):
             return None
         check_digest(first, sha256, place)
-        return RecordFiles(place, named.files, is_download=named.is_download)
+        return RecordFiles(place, named.files, sheet, is_download=named.is_download)
     if place.startswith(URLS) and not is_pattern(place):
         if not may_accept(place):
             return None
         with ExitStack() as stack:
             path = stack.enter_context(downloaded(place))
             check_digest(path, sha256, place)
-            return _Download(place, path, stack.pop_all()) if accepts(path) else None
+            return _Download(place, path, sheet, stack.pop_all()) if accepts(path) else None
     if place.startswith("s3://"):
         if plain_suffix(Path(place)) in JSON:
             raise UsageError(f"{place}: name one file of conversations, or download them first")
@@ -304,12 +310,12 @@ def _open_files(
         paths = _record_files(pattern, accepts)
         if paths and sha256:
             raise UsageError(f"{place}: a SHA-256 can only pin a single file")
-        return RecordFiles(pattern, {str(path): path for path in paths}) if paths else None
+        return RecordFiles(pattern, {str(path): path for path in paths}, sheet) if paths else None
     if not accepts(path):
         return None
     with read_errors(path):
         check_digest(path, sha256, place)
-    return RecordFiles(place, {place: path})
+    return RecordFiles(place, {place: path}, sheet)
 
 
 def _may_have_records(url: str) -> bool:

@@ -8,15 +8,15 @@ from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.text import encoding_of
-from p2pnet.data.column_selection import Selection
+from p2pnet.data.column_selection import Selection, unique_names
 from p2pnet.data.downloads import URLS, check_digest, downloaded
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names
-from p2pnet.data.record_files import COMPRESSED
+from p2pnet.data.record_files import COMPRESSED, LINE
 from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference
 from p2pnet.data.sheets import SHEETS
 from p2pnet.data.split_files import with_files
@@ -25,6 +25,22 @@ from p2pnet.data.table_writers import TableLayout
 from p2pnet.errors import UsageError
 from p2pnet.language.data.columns import PROGRAM_DATA, choose_columns
 from p2pnet.net.object_store import path_of
+from p2pnet.training.tasks.journal import journal_path
+
+
+class InputRow(NamedTuple):
+    """A row to answer.
+
+    Attributes:
+        cells: those that have a name, and are not hidden.
+        copied: all of them, by their keys in the output's layout.
+        blanks_before: the blank or hidden rows directly above it.
+    """
+
+    place: str
+    cells: dict[str, Any]
+    copied: dict[str, Any]
+    blanks_before: int = 0
 
 
 class InputTable:
@@ -32,35 +48,75 @@ class InputTable:
 
     Args:
         names: what the model remembers.
+        output: must not be one of its files.
         downloads: deletes any downloaded file.
     """
 
-    def __init__(self, ref: str, names: Names, downloads: ExitStack) -> None:
+    def __init__(self, ref: str, names: Names, output: Path, downloads: ExitStack) -> None:
         named = with_files(parse_reference(ref), held_out=True)
-        files, wanted = _files(named, downloads), named.choice.columns or names.columns
-        self._paths, self._range = list(files.values()), named.rows or slice(None)
-        self._tables = [Table(path, name, wanted) for name, path in files.items()]
-        with read_errors(first := self._paths[0]), first.open("rb") as file:
+        files = _without(output, _files(named, downloads))
+        wanted, self._range = named.choice.columns or names.columns, named.rows or slice(None)
+        self._tables = [
+            Table(path, name, wanted, sheet=named.choice.sheet) for name, path in files.items()
+        ]
+        with read_errors(first := next(iter(files.values()))), first.open("rb") as file:
             check_digest(first, named.sha256, named.place)
             is_marked = encoding_of(file.read(4)) != "utf-8"
         choice = replace(named.choice, needs_labels=False)
-        rows = list(islice(self.rows(), FIRST_ROWS))
+        rows = [row.cells for row in islice(self._rows(()), FIRST_ROWS)]
         self.columns = choose_columns(named.place, rows, choice, names)
-        self.layout = TableLayout(separator=self._tables[0].separator.replace("\t", ","))
+        self.layout = self._empty_layout()
         if is_marked or first.suffix.lower() in SHEETS:  # without a mark, Excel misreads UTF-8
             self.layout.encoding = "utf-8-sig"
-        for cells in self.rows():
+        for row in self.rows():
             check_cancelled()
-            self.layout.add(cells)
+            self.layout.add(row.copied)
+            self.layout.rows += row.blanks_before
 
-    def rows(self) -> Generator[dict[str, Any], None, None]:
-        """Yields each row's cells."""
-        cells = (row.cells for table in self._tables for row in table.rows())
-        yield from islice(cells, self._range.start, self._range.stop)
+    def rows(self) -> Generator[InputRow, None, None]:
+        """Yields the rows that are not blank."""
+        yield from self._rows(self.columns.inputs)
 
-    def is_in(self, path: Path) -> bool:
-        """Whether this is one of its files."""
-        return os.path.exists(path) and any(map(path.samefile, self._paths))
+    def _rows(self, used: Sequence[str]) -> Iterator[InputRow]:
+        rows = (row for table in self._tables for row in _rows_of(table, used))
+        return islice(rows, self._range.start, self._range.stop)
+
+    def _empty_layout(self) -> TableLayout:
+        layout = TableLayout(separator=self._tables[0].separator.replace("\t", ","))
+        for table in self._tables:
+            if table.has_header:
+                keys = _keys(table)
+                layout.types |= {key: set() for key in keys}
+                layout.headings |= zip(keys, table.header.headings, strict=True)
+                layout.hidden.update(keys[at] for at in table.hidden_columns())
+        return layout
+
+
+def _keys(table: Table) -> list[str]:
+    return unique_names([heading.strip() for heading in table.header.headings])
+
+
+def _rows_of(table: Table, used: Sequence[str]) -> Iterator[InputRow]:
+    keys, end = (_keys(table), table.header.line) if table.has_header else ([], 0)
+    for (unit, number, cells), whole in table.whole_rows(used):
+        place = f"{table.name}, {unit} {number}"
+        if table.has_header:
+            yield InputRow(place, cells, dict(zip(keys, whole, strict=False)), number - end - 1)
+            end = number + (sum(cell.count("\n") for cell in whole) if unit == LINE else 0)
+        else:
+            yield InputRow(place, cells, cells)
+
+
+def _without(output: Path, files: Mapping[str, Path]) -> Mapping[str, Path]:
+    """A pattern may match the output of an unfinished run, but no input may be overwritten."""
+    others = {
+        name: path
+        for name, path in files.items()
+        if not (os.path.exists(output) and os.path.exists(path) and output.samefile(path))
+    }
+    if len(others) < len(files) and not (others and journal_path(output).exists()):
+        raise UsageError(f"{output} is the input: choose another output")
+    return others
 
 
 def _files(named: Reference, downloads: ExitStack) -> Mapping[str, Path]:

@@ -1,17 +1,21 @@
 """Keeps the replies of an unfinished `infer` beside its output, so that it can be resumed.
 
 The file has JSON lines. The first identifies the model and the settings. Each other one is
-`[DIGEST, TEXT, PROBABILITY, PROBLEM]` for the next row, with the digest of that row's question.
+`[DIGEST, TEXT, PROBABILITY, PROBLEM]` for a row, with the digest of that row's question.
 """
 
 from __future__ import annotations
 
 import json
-import logging
+import os
+import re
+from array import array
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
+
+import numpy as np
 
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import sha256
@@ -19,32 +23,44 @@ from p2pnet.client.results import Reply
 from p2pnet.errors import UsageError
 from p2pnet.platforms import files
 
-logger = logging.getLogger(__name__)
-
 JOURNAL_SYNC_S = 5.0  # the work that a power failure may undo
 _FORMAT = "p2pnet replies 1"
 
 
 class Journal:
-    """Reads the replies of an earlier run, and then appends new ones. Raises OSError."""
+    """Finds the replies of earlier runs, wherever their rows are now, and appends new ones.
+
+    Raises OSError.
+
+    Attributes:
+        is_needed: whether it stays, for a further run, even if this one ends without an error.
+    """
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._file, self._synced_at = file, loop_time()
+        self._file, self._synced_at, self.is_needed = file, loop_time(), False
+        digests, starts, start = array("Q"), array("Q"), file.tell()
+        for line in file:
+            if (digest := _digest_in(line)) is None:
+                break
+            digests.append(digest)
+            starts.append(start)
+            start += len(line)
+        file.truncate(start)
+        order = np.argsort(digests)  # 16 bytes for a row, where a dict would take 150
+        self._digests, self._starts = np.asarray(digests)[order], np.asarray(starts)[order]
 
-    def next_reply(self, question: str) -> Reply | None:
-        """The next row's reply. None ends the reading: that row is unfinished, or has changed."""
-        start = self._file.tell()
-        match _parsed(self._file.readline()):
-            case [digest, str(text), probability, problem]:
-                if digest == _digest(question):
-                    return Reply(text=text, probability=probability, problem=problem)
-                logger.warning("a row has changed since the last run, so it continues from there")
-        self._file.seek(start)
-        self._file.truncate()
-        return None
+    def earlier_reply(self, question: str) -> Reply | None:
+        """None if no earlier run has answered this."""
+        digest = np.uint64(int(_digest(question), 16))
+        at = self._digests.searchsorted(digest)
+        if at == len(self._digests) or self._digests[at] != digest:
+            return None
+        self._file.seek(int(self._starts[at]))
+        _, text, probability, problem = _parsed(self._file.readline())
+        return Reply(text=text, probability=probability, problem=problem)
 
     def add(self, question: str, reply: Reply) -> None:
-        """Appends the next row's reply."""
+        """Appends a row's reply."""
         entry = [_digest(question), reply["text"], reply["probability"], reply["problem"]]
         _append(self._file, entry)
         if loop_time() >= self._synced_at + JOURNAL_SYNC_S:
@@ -52,15 +68,20 @@ class Journal:
             self._synced_at = loop_time()
 
 
+def journal_path(output: Path) -> Path:
+    """The file that shows an output to be unfinished."""
+    return output.with_name(f"{output.name}.progress")
+
+
 @contextmanager
 def journal_of(output: Path, settings: Mapping[str, Any]) -> Iterator[Journal]:
-    """Opens or creates an output's journal, and deletes it if the context ends without an error.
+    """Opens or creates an output's journal, and deletes it once the output is finished.
 
     Raises:
         UsageError: it is in use, or has replies for other settings.
         OSError: it cannot be written.
     """
-    path, header = output.with_name(f"{output.name}.progress"), {"format": _FORMAT, **settings}
+    path, header = journal_path(output), {"format": _FORMAT, **settings}
     with path.open("a+b") as file:
         try:
             files.lock(file.fileno())
@@ -76,13 +97,15 @@ def journal_of(output: Path, settings: Mapping[str, Any]) -> Iterator[Journal]:
             file.seek(0)
             file.truncate()
             _append(file, header)
-        yield Journal(file)
+        yield (journal := Journal(file))
         with output.open("ab") as finished:
             files.sync_file(finished.fileno())
-    files.delete(path)
+    if not journal.is_needed:
+        files.delete(path)
 
 
 def _append(file: IO[bytes], value: Any) -> None:
+    file.seek(0, os.SEEK_END)
     file.write(json.dumps(value).encode() + b"\n")
     file.flush()
 
@@ -93,6 +116,13 @@ def _parsed(line: bytes) -> Any:
         return json.loads(line) if line.endswith(b"\n") else None
     except ValueError:
         return None
+
+
+def _digest_in(line: bytes) -> int | None:
+    match _parsed(line):
+        case [str(digest), str(), _, _] if re.fullmatch("[0-9a-f]{16}", digest):
+            return int(digest, 16)
+    return None
 
 
 def _digest(question: str) -> str:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import ExitStack, aclosing, closing
-from itertools import chain, tee
+from itertools import tee
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +15,8 @@ from p2pnet.base.waits import working
 from p2pnet.client.results import InferredTable, Reply
 from p2pnet.data.table_rows import column_key
 from p2pnet.data.table_writers import table_writer
-from p2pnet.errors import UsageError, file_errors
-from p2pnet.training.tasks.input_rows import InputTable
+from p2pnet.errors import file_errors
+from p2pnet.training.tasks.input_rows import InputRow, InputTable
 from p2pnet.training.tasks.journal import Journal, journal_of
 from p2pnet.training.tasks.task_model import (
     CUT_REPLY,
@@ -43,9 +42,7 @@ async def infer_table(
     problems, missing = Counter[str | None](), list[dict[str, Any]]()
     with file_errors(f"{output} cannot be written"), ExitStack() as stack:
         with working("reading the input"):
-            table = await cancellable(InputTable, ref, model.names, stack)
-        if table.is_in(output):
-            raise UsageError(f"{output} is the input: choose another output")
+            table = await cancellable(InputTable, ref, model.names, output, stack)
         layout, given = table.layout, list(table.layout.types)
         layout.types[_unused(table.columns.reply or "reply", layout.types)] = {str}
         if model.names.classes:
@@ -58,16 +55,21 @@ async def infer_table(
 
         progress(0, layout.rows)
         async with aclosing(_answered(model, table, journal, tokens)) as rows:
-            async for cells, reply, is_resumed in rows:
-                values = [*map(cells.get, given), reply["text"] or None]
+            async for row, reply, is_resumed in rows:
+                for _ in range(row.blanks_before):  # so that the rows line up with the input's
+                    write([None] * len(layout.types))
+                problems[EMPTY_INPUT] += row.blanks_before
+                done += row.blanks_before
+                values = [*map(row.copied.get, given), reply["text"] or None]
                 if model.names.classes:
                     values.append(reply["probability"] and round(reply["probability"], 4))
                 write(values)
                 if reply["problem"] == LONG_INPUT and len(missing) < MISSING_ROWS_LISTED_MAX:
-                    missing.append(_missing_json(done))
+                    missing.append(_missing_json(done, row.place))
                 problems[reply["problem"]] += 1
                 done, resumed = done + 1, resumed + is_resumed
                 progress(done, layout.rows)
+        journal.is_needed = bool(missing)
     return InferredTable(
         shape=[done, len(layout.types)],
         seconds=loop_time() - began_s,
@@ -83,23 +85,18 @@ async def infer_table(
 
 async def _answered(
     model: TaskModel, table: InputTable, journal: Journal, tokens: int
-) -> AsyncGenerator[tuple[Mapping[str, Any], Reply, bool], None]:
+) -> AsyncGenerator[tuple[InputRow, Reply, bool], None]:
     """Yields each row, its reply, and whether that is from an earlier run."""
-    question_of = table.columns.prompt
     with closing(table.rows()) as rows:
-        for cells in rows:
-            if (kept := journal.next_reply(question_of(cells))) is None:
-                break
-            yield cells, kept, True
-            await asyncio.sleep(0)  # the journal may be long
-        else:
-            return
-        to_ask, to_write = tee(chain([cells], rows))
-        async with aclosing(model.replies(map(question_of, to_ask), tokens)) as replies:
+        questions = ((row, table.columns.prompt(row.cells)) for row in rows)
+        to_ask, to_write = tee((row, text, journal.earlier_reply(text)) for row, text in questions)
+        asked = ("" if earlier else text for _, text, earlier in to_ask)  # "" goes to no host
+        async with aclosing(model.replies(asked, tokens)) as replies:
             async for reply in replies:
-                cells = next(to_write)
-                journal.add(question_of(cells), reply)
-                yield cells, reply, False
+                row, text, earlier = next(to_write)
+                if reply["problem"] not in (EMPTY_INPUT, LONG_INPUT):
+                    journal.add(text, reply)
+                yield row, earlier or reply, earlier is not None
 
 
 def _unused(name: str, columns: Iterable[str]) -> str:
@@ -109,5 +106,6 @@ def _unused(name: str, columns: Iterable[str]) -> str:
     return name
 
 
-def _missing_json(row: int) -> dict[str, Any]:
-    return {"first": row, "last": row, "reason": _TOO_LONG, "vnode": None, "host": None}
+def _missing_json(row: int, place: str) -> dict[str, Any]:
+    rows = {"first": row, "last": row, "place": place}
+    return rows | {"reason": _TOO_LONG, "vnode": None, "host": None}

@@ -1,11 +1,15 @@
 """`infer` writes a reply for each row and resumes, and `evaluate` scores those same replies."""
 
 import csv
+import json
 from contextlib import asynccontextmanager
+from datetime import datetime
 
+import openpyxl
 import pytest
 from memory_wire import keypair_of
 from objective_jobs import imported
+from workbook_files import write_xlsx
 
 from p2pnet.client import names
 from p2pnet.data.labels import Names
@@ -71,7 +75,7 @@ async def test_a_run_resumes_without_asking_finished_rows_again(tmp_path, monkey
     journal, asked, answer = tmp_path / "out.csv.progress", [], TaskModel._answer
 
     def watched(self, question, tokens):
-        asked.append(question)
+        asked.extend(filter(None, [question]))
         return answer(self, question, tokens)
 
     async with classifier(tmp_path) as model:
@@ -89,9 +93,69 @@ async def test_a_run_resumes_without_asking_finished_rows_again(tmp_path, monkey
 
         journal.write_bytes(kept)
         table(source, [*TEXTS[:2], "changed", *TEXTS[3:6]])
-        assert (await model.infer_table(source, output))["resumed"] == 2
+        assert (await model.infer_table(source, output))["resumed"] == 4
         with journal_of(output, {}), pytest.raises(UsageError, match="another run"):
             await model.infer_table(source, output)
+
+
+async def test_shortening_a_row_keeps_all_other_replies(tmp_path):
+    source, output = tmp_path / "in.csv", tmp_path / "out.csv"
+    source.write_text(f'id,text\n1,"a\nb"\n,\n\n2,{"x" * 9000}\n3,c\n')
+    async with classifier(tmp_path) as model:
+        (missing,) = (await model.infer_table(source, output))["missing"]
+        assert (missing["first"], missing["place"]) == (3, f"{source}, line 6")
+        source.write_text(source.read_text().replace("x" * 9000, "x"))
+        assert (await model.infer_table(source, output))["resumed"] == 2
+    assert [(row["id"], bool(row["category"])) for row in read(output)] == [
+        ("1", True), ("", False), ("", False), ("2", True), ("3", True),
+    ]  # fmt: skip
+    assert not (tmp_path / "out.csv.progress").exists()
+
+
+async def test_a_pattern_may_match_the_unfinished_output(tmp_path):
+    source, output = table(tmp_path / "a.csv", TEXTS), tmp_path / "labelled.csv"
+    async with classifier(tmp_path) as model:
+        with pytest.raises(StopError):
+            await model.infer_table(tmp_path / "*.csv", output, progress=stop_at_five)
+        found = await model.infer_table(tmp_path / "*.csv", output)
+        assert (found["rows"], found["resumed"]) == (len(TEXTS), 5)
+        with pytest.raises(UsageError, match="is the input"):
+            await model.infer_table(tmp_path / "*.csv", source)
+
+
+async def test_columns_keep_their_headings(tmp_path):
+    source, output = tmp_path / "in.csv", tmp_path / "out.csv"
+    async with classifier(tmp_path) as model:
+        for header in ("#,text,a,b", ",text,Remark,Remark", "# ticket,text,a,"):
+            source.write_text(f"{header}\nT-17,lost card,x,y\n")
+            await model.infer_table(source, output)
+            first, second = output.read_text().splitlines()
+            assert first == f"{header},category,probability"
+            assert second.startswith("T-17,lost card,x,y,")
+
+
+async def test_a_workbook_is_copied_with_its_types_and_formats(tmp_path):
+    def style(sheet):
+        sheet["C3"].number_format, sheet["D3"].number_format = "00000", "0%"
+        sheet["E3"].number_format = "dd.mm.yyyy"
+        sheet.row_dimensions[2].hidden = sheet.column_dimensions["F"].hidden = True
+
+    header = [None, "text", "zip", "share", "day", "paid", "customer"]
+    cells = [17, "lost card", 2494, 0.19, datetime(2026, 3, 4), True, "#N/A"]
+    source = write_xlsx(tmp_path / "in.xlsx", [header, [16, "hidden"], cells], style)
+    async with classifier(tmp_path) as model:
+        for suffix in ("xlsx", "csv", "jsonl"):
+            await model.infer_table(source, tmp_path / f"out.{suffix}")
+        with pytest.raises(UsageError, match="cell G3, has the error #N/A"):
+            await model.infer_table(source, tmp_path / "out.csv", columns="customer")
+    sheet = openpyxl.load_workbook(tmp_path / "out.xlsx").active
+    assert [list(row[:7]) for row in sheet.values] == [header, [None] * 7, cells]
+    assert [cell.number_format for cell in sheet[3][2:5]] == ["00000", "0%", "dd.mm.yyyy"]
+    assert sheet.column_dimensions["F"].hidden
+    last = (tmp_path / "out.csv").read_text().splitlines()[2]
+    assert last.startswith("17,lost card,02494,19%,04.03.2026,TRUE,#N/A,")
+    last = json.loads((tmp_path / "out.jsonl").read_text().splitlines()[1])
+    assert list(last.values())[:7] == [17, "lost card", "02494", 0.19, "04.03.2026", True, "#N/A"]
 
 
 async def test_open_replies_are_those_of_chat(tmp_path):
