@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.driver import TaskSet
@@ -31,7 +32,7 @@ from p2pnet.errors import (
     RemoteError,
     UnreachableError,
 )
-from p2pnet.hops.peers import Peers, network_record_in
+from p2pnet.hops.peers import Peers, may_compute, network_record_in
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.history import History
@@ -181,9 +182,21 @@ class GarbageCollector:
                 if is_open and (deletes or (searching and network_id not in self._read)):
                     await self._mark(network_id, listings)
             gone = needs.forget([*ended, *needs.abandoned(began)]) if deletes else []
+            if self._is_only_cache(logs):
+                gone += needs.forget_without_owner()
             await self._delete(gone)
             if gone:
                 logger.info("deleted %d states that no network needs any more", len(gone))
+
+    def _is_only_cache(self, logs: Mapping[str, Listings]) -> bool:
+        """Whether this is a community's volunteer, to which a trusted node has listed its logs.
+
+        A crash may have lost the owners of its last blobs. If no log names them, they may be a
+        job's data or updates, which must not outlast a withdrawal.
+        """
+        trusted = self._swarm.policy().trusted
+        is_listed = any(peer in trusted for listings in logs.values() for peer, _ in listings)
+        return is_listed and not may_compute(self._swarm, self._swarm.keypair.peer_id, wall_ms())
 
     async def _continued(self, logs: Mapping[str, Listings]) -> dict[str, None]:
         """The community's networks that have a successor, and so have ended for good."""

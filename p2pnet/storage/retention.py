@@ -230,6 +230,13 @@ class BlobRetention:
         """The blobs with no known owner, such as those stored by an earlier version."""
         return [digest for digest, blob in self._blobs.items() if not blob.networks]
 
+    def forget_without_owner(self) -> list[bytes]:
+        """Removes the blobs with no known owner, and returns them for deletion."""
+        gone = self.without_owner()
+        for digest in gone:
+            del self._blobs[digest]
+        return gone
+
     def forget(self, network_ids: Iterable[str]) -> list[bytes]:
         """Removes closed networks; returns the blobs that no other network owns, for deletion."""
         gone = []
