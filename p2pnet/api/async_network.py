@@ -19,7 +19,13 @@ from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
 from p2pnet.errors import UsageError
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.intake import Data, recognize, whole_dataset
-from p2pnet.training.fine_tuning import USUAL_ADAPTER, BaseModel, FineTuning, resolve
+from p2pnet.training.fine_tuning import (
+    USUAL_ADAPTER,
+    BaseModel,
+    FineTuning,
+    resolve,
+    starting_model,
+)
 
 # The options of `train` and of `begin_job` that are no part of a job's terms.
 _ATTACHED_OPTIONS = "on_step", "on_epoch", "on_notice", "callbacks", "log", "progress", "resume"
@@ -46,7 +52,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
 
         An imported model gets a LoRA adapter, whose settings suit the data. Conversations are
         repeated until they are learned, with rehearsal so that the model keeps what it knew. The
-        same call resumes an interrupted run, or else continues to train that adapter.
+        same call resumes an interrupted run, or else continues to train that adapter. If those
+        weights have learned data that was withdrawn, a new adapter starts from the base model.
 
         Args:
             data: one or several references as for `--data`, a list of records, or a Hugging Face
@@ -102,9 +109,11 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             data = await with_timeout(mix_references(session))
         tuned, source = self, whole_dataset(await read(data, self._data), "fine_tune")
         if request.adaptation is not None:
-            model = await with_timeout(BaseModel.of(session, self.info))
+            start = await with_timeout(starting_model(session, self.info))
+            base = self if start is self.info else type(self)(self._client, start)
+            model = await with_timeout(BaseModel.of(session, start))
             settings = await resolve(session, model, request, source)
-            tuned = await LanguageModel.adapter(self, **asdict(settings))
+            tuned = await LanguageModel.adapter(base, **asdict(settings))
         return tuned, source, request.options_for(await tuned.graph()) | how
 
     async def export(

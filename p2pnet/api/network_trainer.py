@@ -17,6 +17,7 @@ from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, with_timeout
 from p2pnet.client.datasets import tokens_per_sample
 from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.networks import NetworkRef, access_of, network_name
+from p2pnet.client.provenance import check_not_withdrawn
 from p2pnet.client.results import Job
 from p2pnet.client.session import LocalNodeError
 from p2pnet.errors import (
@@ -165,6 +166,7 @@ class NetworkTrainer(NetworkBase):
 
     async def _recognize(self, data: Any, validation: Any) -> tuple[Recognized, Recognized | None]:
         """Recognizes a run's data, by default the training mix, and its validation data."""
+        await with_timeout(check_not_withdrawn(self._network.session, self.info, "trained further"))
         if data is None:
             data = await mix_references(self._network.session)
         data = await recognize(data, self._data)

@@ -24,6 +24,7 @@ from p2pnet.client.exported_files import (
     Exported,
 )
 from p2pnet.client.networks import access_of
+from p2pnet.client.provenance import inheritance_from
 from p2pnet.client.release_checks import (
     check_digest,
     check_one_step,
@@ -230,7 +231,10 @@ async def copy_network(
     graph = with_access(replace(graph, name=name), access)
     fetch = {vnode: partial(session.fetch, ref, network.state_url) for vnode, ref in states.items()}
     labels = await names.find(session, network, graph)
-    copied = await submission.submit(session, graph, owner, fetch, step=step, state_url=to)
+    inherited = await inheritance_from(session, network, "copied", step)
+    copied = await submission.submit(
+        session, graph, owner, fetch, step=step, state_url=to, inherited=inherited
+    )
     if labels != NAMELESS:
         await names.keep(session, copied.network_id, owner, labels)
     return copied, step

@@ -395,7 +395,9 @@ def drop(name: str, common: CommonOptions) -> None:
     \b
     JSON: name
     copies: [{"dataset_id", "name", "dropped"}], the datasets that were made from it
-    releases: the community's releases that learned from it; null if that is unknown
+    releases, networks: the community's releases and other networks that learned from it, and
+        still exist; null if that is unknown
+    current_release: the current one if it is among them, or null
     """
     from p2pnet.community.dataset_withdrawal import report_lines
 

@@ -108,7 +108,7 @@ async def submit(
         like: states of another network that `states` may equal, so that hosts can share them.
         stored: called with each VNode whose state has been uploaded.
         after_upload: uploads whatever else the network needs, after the states.
-        inherited: what it takes over from the first of `terms.predecessors`.
+        inherited: what it takes over from the network whose weights it starts with.
         inherited_states: the states of the commits of `inherited.job`, by step.
 
     Raises:

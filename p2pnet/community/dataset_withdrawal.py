@@ -15,6 +15,7 @@ from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.machine_names import authors_of
 from p2pnet.client.session import Session
 from p2pnet.client.withdrawals import withdrawals
+from p2pnet.community.releases.withdrawn_weights import remains_lines, what_remains
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.language.feedback.withdrawing import Withdrawer
 from p2pnet.records.dataset_sources import copies_of, has_source
@@ -97,7 +98,7 @@ async def report(session: Session, done: Mapping[str, Any]) -> dict[str, Any]:
             has_name_of(other.about, each) and was_usable(each, other.about) for each in withdrawn
         )
     ]
-    return {**done, "copies": copies, "releases": await _releases(session, [*withdrawn, *gone])}
+    return {**done, "copies": copies, **await what_remains(session, [*withdrawn, *gone])}
 
 
 def report_lines(row: Mapping[str, Any]) -> Iterator[str]:
@@ -123,11 +124,7 @@ def report_lines(row: Mapping[str, Any]) -> Iterator[str]:
             )
     for name in row.get("jobs", ()):
         yield f"The job of {name} had it, and is stopped: a governor can start a new one."
-    if row["releases"]:
-        yield (
-            f"{', '.join(row['releases'])} learned from it, as did any model that builds on those "
-            "weights. A governor can delete a superseded release with `p2pnet prune`."
-        )
+    yield from remains_lines(row, is_withdrawn="datasets" in row)
 
 
 async def drop(session: Session, owner: KeyPair, name: str) -> dict[str, Any]:
@@ -158,18 +155,21 @@ async def drop(session: Session, owner: KeyPair, name: str) -> dict[str, Any]:
             }
             for copy in copies
         ],
-        "releases": await _releases(session, list(map(_as_withdrawn, (dataset, *copies)))),
+        **await what_remains(
+            session, [_as_withdrawn(each, statuses) for each in (dataset, *copies)]
+        ),
     }
 
 
-def _as_withdrawn(dataset: OpenDataset) -> Withdrawal:
-    about = dataset.about
+def _as_withdrawn(dataset: OpenDataset, statuses: Mapping[str, DatasetStatus]) -> Withdrawal:
+    about, status = dataset.about, statuses.get(dataset.dataset_id, DatasetStatus())
     return Withdrawal(
         dataset_id=dataset.dataset_id,
         name=about.name,
         created_at_ms=about.created_at_ms,
         withdrawn_at_ms=wall_ms(),
-        was_accepted=True,
+        was_accepted=status.by_governor or status.was_listed,
+        is_copy=not about.name,
     )
 
 
@@ -203,18 +203,3 @@ async def _drop_own_job_copies(
             await with_timeout(datasets.drop(session, owner, copy.dataset_id))
         except P2PNetError as error:
             logger.warning("%s", error)
-
-
-async def _releases(session: Session, withdrawn: Sequence[Withdrawal]) -> list[str] | None:
-    """The community's releases that were trained on any of this data; None if that is unknown."""
-    from p2pnet.community.releases.release_list import trained_on
-
-    community = await session.community()
-    if community is None or community.release is None:
-        return []
-    try:
-        numbers = await with_timeout(trained_on(session, community.community_id, withdrawn))
-    except P2PNetError as error:
-        logger.warning("cannot tell which releases learned from it: %s", error)
-        return None
-    return [f"{community.name}@v{number}" for number in numbers]

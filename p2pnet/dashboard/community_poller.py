@@ -1,9 +1,9 @@
 """Polls a member's community into the view model. Outside one, there is only `no_community`.
 
 `community` comes from the local node alone, so the page opens on it at once. The other parts need
-peers: `community/decisions`, `/networks`, `/trainers`, `/data` and `/timeline`. While one of these
-cannot be updated it keeps its value, and `problem/community/NAME` says why. `community/state` is
-what `p2pnet status` prints.
+peers: `community/decisions`, `/networks`, `/trainers`, `/data`, `/withdrawn_weights` and
+`/timeline`. While one of these cannot be updated it keeps its value, and `problem/community/NAME`
+says why. `community/state` is what `p2pnet status` prints.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import runs_in
 from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import find_names
-from p2pnet.client.withdrawals import with_withdrawals
+from p2pnet.client.withdrawals import with_withdrawals, withdrawals
 from p2pnet.community.charters import charters
 from p2pnet.community.membership import communities, credits
 from p2pnet.community.membership.trusted_overview import UNDER_WAY
-from p2pnet.community.releases import stored_comparisons
+from p2pnet.community.releases import stored_comparisons, withdrawn_weights
 from p2pnet.dashboard import community_view
 from p2pnet.dashboard.community_state import CommunityState
 from p2pnet.dashboard.local_view import REST, pick, repeat
@@ -65,6 +65,7 @@ class CommunityPoller:
         self._community: Community | None = None
         self._replaced: Mapping[str, str] = {}  # as the trusted nodes have last said
         self._me = ""
+        self._weights_read_for: object = None
 
     async def run(self, *, with_timeline: bool = False) -> None:
         """Polls until cancelled."""
@@ -74,6 +75,7 @@ class CommunityPoller:
             ("networks", self._networks, lambda: board.get("networks"), CONTRIBUTORS_EVERY_S),
             ("trainers", self._trainers, self._commits, CONTRIBUTORS_EVERY_S),
             ("data", self._data, self._data_inputs, DECISIONS_EVERY_S),
+            ("withdrawn_weights", self._withdrawn_weights, self._actions_done, DECISIONS_EVERY_S),
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(repeat(self._poll_local_node))
@@ -164,6 +166,17 @@ class CommunityPoller:
                 release["counts"] = community_view.counts_of(comparison)
         has_new_data = community_view.has_new_data(versions)
         return {"releases": releases, "proposals": proposals, "has_new_data": has_new_data}
+
+    async def _withdrawn_weights(self, community: Community) -> Any:
+        """This reads all logs, so it is repeated only after a change."""
+        withdrawn = await withdrawals(self._session)
+        networks = self._board.get("community/networks"), self._job_states()
+        inputs = len(withdrawn), community.release, self._actions_done(), networks
+        if inputs == self._weights_read_for:
+            return self._board.get("community/withdrawn_weights")
+        found = await withdrawn_weights.find_affected(self._session, community, withdrawn)
+        self._weights_read_for = inputs
+        return [each.to_json() | {"current": each.is_current} for each in found]
 
     async def _networks(self, community: Community) -> list[str] | None:
         """The ids of its current networks. Anybody can name a network like one of them."""

@@ -23,6 +23,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.text import decode_text
 from p2pnet.client import submission
 from p2pnet.client.networks import access_of, has_guarded_states
+from p2pnet.client.provenance import inheritance_from
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
@@ -124,7 +125,8 @@ async def adapt(
                 f"name with --adapter r={adaptation.rank},name=NAME"
             )
         return known
-    _, snapshot = await committed(session, network, graph)
+    step, snapshot = await committed(session, network, graph)
+    inherited = await inheritance_from(session, network, "adapted", step)
     await check_states(session, network, snapshot)
     guarded = has_guarded_states(status, graph)
     states, kept = await frozen_states(session, network, graph, snapshot, guarded=guarded)
@@ -136,6 +138,7 @@ async def adapt(
         kept=kept,
         kept_in=network.state_url,
         like=snapshot,
+        inherited=inherited,
     )
     if is_preset and adaptation.rounds:
         presets.report_rounds(policy, wanted, f"--adapter r={adaptation.rank},rounds=0")

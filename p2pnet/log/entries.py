@@ -35,6 +35,8 @@ STANDBYS_MAX = 15  # further replicas per VNode
 VNODE_CHARS_MAX = 64
 NUMBER_MAX = 2**53  # for terms, steps and slots
 _CANCELLATION_BYTES_MAX = 2 << 10
+PROVENANCE_JOBS_MAX = 32
+_PROVENANCE_BYTES_MAX = PROVENANCE_JOBS_MAX * (8 << 10)
 _ACCESS_BYTES_MAX = 256 << 10
 EVIDENCE_MAX = 16  # per verdict
 
@@ -183,6 +185,14 @@ def _check_claim(claim: log_pb2.Claim) -> None:
     _check_untrained(claim.genesis.inherited.job.untrained)
     if len(claim.genesis.inherited.credits) > HOSTS_MAX or claim.genesis.inherited.verdicts:
         raise MalformedError(f"a genesis inherits the credits of up to {HOSTS_MAX} hosts")
+    _check_provenance(claim.genesis.inherited.provenance)
+
+
+def _check_provenance(provenance: log_pb2.Provenance) -> None:
+    if len(provenance.jobs) > PROVENANCE_JOBS_MAX or provenance.ByteSize() > _PROVENANCE_BYTES_MAX:
+        raise MalformedError("a genesis says too much about what its weights have learned")
+    for job in provenance.jobs:
+        keys.parse_message(records_pb2.Dataset, job.about)
 
 
 def _check_commit(commit: log_pb2.Commit) -> None:

@@ -296,6 +296,8 @@ class Recovery:
             genesis.inherited.unverified.extend(inherited.unverified)
             if inherited.HasField("job"):
                 genesis.inherited.job.CopyFrom(inherited.job)
+            if inherited.HasField("provenance"):
+                genesis.inherited.provenance.CopyFrom(inherited.provenance)
         return genesis
 
     def _give_up(self) -> None:

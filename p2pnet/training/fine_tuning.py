@@ -10,10 +10,12 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import count
 from typing import Any, Self
 
 from p2pnet.client import auto_settings
 from p2pnet.client.log_reading import history_of
+from p2pnet.client.provenance import withdrawn_provenance
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.mixtures import NoSamplesError
 from p2pnet.errors import UsageError
@@ -111,12 +113,41 @@ class BaseModel:
         )
 
 
+async def starting_model(session: Session, network: NetworkInfo) -> NetworkInfo:
+    """The model that gets an adapter: a network, or its base if it has learned withdrawn data."""
+    provenance = await withdrawn_provenance(session, network)
+    base = provenance and provenance.base and await session.look_up(provenance.base)
+    if not base:
+        return network
+    logger.warning(
+        "%s has learned data that was withdrawn, so this starts from %s", network.name, base.name
+    )
+    return base
+
+
+async def _with_usable_name(session: Session, base: CompiledGraph, given: Adaptation) -> Adaptation:
+    """Numbers an adapter's default name while that adapter has learned withdrawn data."""
+    if given.name or not (await session.policy()).community_id:
+        return given
+    name = usual = adapter_name(base, given)
+    for number in count(2):
+        known = await session.look_up(name)
+        if known is None or await withdrawn_provenance(session, known) is None:
+            break
+        name = f"{usual}-{number}"
+    if name == usual:
+        return given
+    logger.warning("%s has learned data that was withdrawn, so this trains %s", usual, name)
+    return replace(given, name=name)
+
+
 async def resolve(
     session: Session, model: BaseModel, request: FineTuning, data: TrainingData
 ) -> Adaptation:
     """The settings of a request's adapter. One that exists keeps those that are not given."""
     settings, terms = request.adaptation, terms_of(**request.options)
     assert settings is not None
+    settings = await _with_usable_name(session, model.graph, settings)
     if known := await session.look_up(adapter_name(model.graph, settings)):
         is_planned = from_json((await session.status(known)).graph).plans_steps
         is_open = settings.rounds is None and not (await session.policy()).community_id

@@ -236,6 +236,29 @@ def test_an_earlier_release_is_rolled_back_to_by_its_number(page: browsers.Page)
     assert sent.value.post_data_json["values"] == {"release": "v1", "compare": True}
 
 
+def test_weights_that_learned_withdrawn_data_are_named_and_deleted(page: browsers.Page) -> None:
+    view = community("plain")
+    releases = view["community/decisions"]["releases"]
+    releases[0]["number"] = 2
+    earlier = {"number": 1, "name": "<b>week1-7", "current": False, "proposed_at_ms": 0}
+    releases.append(releases[0] | earlier)
+    view["community/withdrawn_weights"] = [
+        {"number": None, "name": "week1", "stays": None, "current": False},
+        {"number": 1, "name": "<b>week1-7", "stays": None, "current": False},
+        {"number": 2, "name": releases[0]["name"], "stays": "it is current", "current": True},
+    ]
+    show(page, view, GOVERNOR)
+    page.get_by_role("button", name="Delete 2 models").click()
+    shown = page.locator("#releases").inner_text()
+    assert "week1, v1, v2 learned from it" in shown
+    assert "Members keep v2" in shown
+    assert "Roll back" not in shown
+    assert "Backups" in page.locator("#action-about").inner_text()
+    with page.expect_request("**/actions/prune") as sent:
+        page.get_by_role("button", name="Delete", exact=True).click()
+    assert sent.value.post_data_json["values"] == {"networks": ["week1", "<b>week1-7"]}
+
+
 @pytest.mark.parametrize(
     ("kind", "values", "label", "is_compared_again"),
     [

@@ -86,8 +86,16 @@ async def test_an_action_calls_the_client_with_its_commands_arguments(kind, valu
 
 
 @on_asyncio
+async def test_pruning_is_limited_to_the_networks_that_were_shown() -> None:
+    names, client = ("week1", "-week1-7"), recording_client()
+    await (action := actions.Prune(networks=names)).run(client)
+    client.prune.assert_called_once_with(names, withdrawn=True)
+    assert {"numbers": names, "withdrawn": True}.items() <= parsed(action.command()).params.items()
+
+
+@on_asyncio
 async def test_training_has_the_commands_defaults_and_can_be_stopped() -> None:
-    others = {"train", "stop", "withdraw"}  # for the last, see community/test_withdrawal.py
+    others = {"train", "stop", "prune", "withdraw"}  # the last is in community/test_withdrawal.py
     with_files = {"import", "export", "contribute"}  # see governance/test_page_files.py
     assert {kind for kind, _ in ONE_CALL} | others | with_files == set(actions.ACTIONS)
     client, network = recording_client(), AsyncMock(spec=AsyncNetwork)

@@ -50,6 +50,7 @@ def parse(kind: str, changes: dict[str, Any]) -> log_pb2.LogEntry:
         ),
         ("claim", {"genesis": {"inherited": {"credits": CREDITS}}}, "inherits the credits"),
         ("claim", {"genesis": {"inherited": {"verdicts": [{}]}}}, "inherits the credits"),
+        ("claim", {"genesis": {"inherited": {"provenance": {"jobs": [{}] * 33}}}}, "too much"),
         ("commit", {"step": TOO_HIGH}, "invalid term or step"),
         ("commit", {"losses": {"losses": [math.nan]}}, "not finite"),
         ("commit", {"losses": {"losses": [1.0] * (entries.LOSSES_MAX + 1)}}, "too many losses"),

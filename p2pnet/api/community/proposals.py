@@ -29,7 +29,7 @@ from p2pnet.community.charters import (
 from p2pnet.community.charters.appointments import Appointments
 from p2pnet.community.charters.charter_actions import Governed, Stage
 from p2pnet.community.migration import migration
-from p2pnet.community.releases import release_keys
+from p2pnet.community.releases import release_keys, withdrawn_weights
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.records.charter import LAPSE_MS
 from p2pnet.v1.records_pb2 import Release
@@ -178,6 +178,9 @@ class ProposalMethods(ReleaseMethods):
         more: dict[str, Any] = {}
         if changes.release is not None and changes.release != state.release:
             more = await self._approve(validation, compare, state, changes.release)
+            if not changes.remove:  # a removed governor's networks move only if they are listed
+                spent = await with_timeout(withdrawn_weights.ids_to_drop(session, state))
+                changes = replace(changes, drop=(*changes.drop, *spent))
         work = charters.propose(
             session,
             me,

@@ -18,7 +18,12 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.community.charters import charters
 from p2pnet.community.charters.charter_actions import Governed
-from p2pnet.community.releases import release_keys, release_pruning, stored_comparisons
+from p2pnet.community.releases import (
+    release_keys,
+    release_pruning,
+    stored_comparisons,
+    withdrawn_weights,
+)
 from p2pnet.community.releases.release_list import list_releases
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.records.charter import is_release, release_shown
@@ -80,14 +85,32 @@ class ReleaseMethods(CharterMethods):
             await with_timeout(releases.verify(self.session, info), WEIGHTS_TIMEOUT_S)
         return release_shown(info.release)
 
-    async def prune(self, releases: Sequence[str] = (), charter: str = "") -> list[dict[str, Any]]:
+    async def prune(
+        self,
+        releases: Sequence[str] = (),
+        charter: str = "",
+        *,
+        withdrawn: bool = False,
+        dry_run: bool = False,
+    ) -> list[dict[str, Any]]:
         """Deletes superseded releases, such as "v1", or else undecided ones, as `p2pnet prune`.
+
+        Args:
+            withdrawn: delete the releases and other networks that have learned withdrawn data:
+                all, or those named in `releases`. A row's "stays" says why one is not deleted.
+            dry_run: with `withdrawn`, only list them.
 
         Raises:
             UsageError: one is current or proposed again, or another governor's. None is deleted.
         """
-        charter_id = await self._charter_id(charter)
-        work = release_pruning.prune(self.session, self.owner(), charter_id, as_list(releases))
+        session, me, names = self.session, self.owner(), as_list(releases)
+        if withdrawn:
+            state = await self._find_charter(charter)
+            work = withdrawn_weights.prune(session, me, state, names, dry_run=dry_run)
+        elif dry_run:
+            raise UsageError("--dry-run lists what has learned withdrawn data: add --withdrawn")
+        else:
+            work = release_pruning.prune(session, me, await self._charter_id(charter), names)
         return await with_timeout(work, WEIGHTS_TIMEOUT_S)
 
     async def _select(self, charter_id: str, wanted: str) -> NumberedRelease:

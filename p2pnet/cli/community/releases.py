@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import click
@@ -11,6 +11,7 @@ import click
 from p2pnet.base.clock import date_text
 from p2pnet.base.text import listed, printable
 from p2pnet.cli.community.charter import charter_option
+from p2pnet.cli.node.leave import confirm, yes_option
 from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.community.charters.charter_text import score_text
 
@@ -85,19 +86,45 @@ def _release_text(row: Mapping[str, Any]) -> Iterator[str]:
 
 @click.command(cls=Command, example="prune v1")
 @click.argument("numbers", metavar="[vNUMBER]...", nargs=-1)
+@click.option(
+    "--withdrawn", is_flag=True,
+    help="Delete the releases, adapters and other networks that have learned withdrawn data.",
+)  # fmt: skip
+@click.option("--dry-run", is_flag=True, help="With --withdrawn, only list them.")
+@yes_option
 @charter_option
 @client_options
-def prune(numbers: tuple[str, ...], charter_id: str, common: CommonOptions) -> None:
+def prune(
+    numbers: tuple[str, ...],
+    withdrawn: bool,
+    dry_run: bool,
+    yes: bool,
+    charter_id: str,
+    common: CommonOptions,
+) -> None:
     """Delete the weights of superseded releases, permanently.
 
     Only the governor who proposed a release can. It keeps its number, and weights that another
     network shares stay on disk. Without numbers, this deletes the releases that you have made in a
     community but that no proposal can decide any more.
 
-    JSON: a list of {"number", "name"}; number is null for an undecided release.
+    --withdrawn lists the weights and asks first; names limit it to those. The current release
+    stays until another replaces it.
+
+    JSON: a list of {"number", "name"}; number is null for anything but a decided release. With
+    --withdrawn each also has "stays": why it is not deleted, or null.
     """
     with common.connect() as client:
-        rows = client.prune(numbers, charter_id)
+        if withdrawn:
+            rows = client.prune(numbers, charter_id, withdrawn=True, dry_run=dry_run or not yes)
+            names = [row["name"] for row in rows]
+            if not (yes or dry_run) and any(not row["stays"] for row in rows):
+                click.echo("\n".join(map(printable, _withdrawn_text(rows, "will be"))), err=True)
+                confirm("Delete them for good?", "nothing was deleted")
+                rows = client.prune(names, charter_id, withdrawn=True)
+            common.print(rows, _withdrawn_text(rows, "would be" if dry_run else "is"))
+            return
+        rows = client.prune(numbers, charter_id, dry_run=dry_run)
     lines = [
         f"v{row['number']} ({row['name']}) is pruned."
         if row["number"]
@@ -105,6 +132,20 @@ def prune(numbers: tuple[str, ...], charter_id: str, common: CommonOptions) -> N
         for row in rows
     ]
     common.print(rows, lines or "There is nothing to delete: name superseded releases, such as v1.")
+
+
+def _withdrawn_text(rows: Sequence[Mapping[str, Any]], verb: str) -> Iterator[str]:
+    from p2pnet.community.releases.withdrawn_weights import BEYOND_REACH, MEMBERS_FOLLOW
+
+    if not rows:
+        yield "None of the community's weights have learned data that was withdrawn."
+    for row in rows:
+        title = f"v{row['number']} ({row['name']})" if row["number"] else row["name"]
+        yield f"{title} stays: {row['stays']}." if row["stays"] else f"{title} {verb} deleted."
+    if verb == "is" and any(not row["stays"] for row in rows):
+        yield MEMBERS_FOLLOW
+    if rows:
+        yield BEYOND_REACH
 
 
 def comparison_options(command: Callable[..., T]) -> Callable[..., T]:

@@ -17,6 +17,7 @@ from p2pnet.log.frozen import States, is_frozen
 from p2pnet.log.history import History
 from p2pnet.log.jobs import DONE, begun, datasets_of, queue_digest
 from p2pnet.log.moved_jobs import inherited_job
+from p2pnet.log.provenance import provenance_of
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.scores import known_entries, score_of
 from p2pnet.log.stored_networks import is_superseded
@@ -182,6 +183,7 @@ def inheritance(
         score=score_of(ended, step),
         unverified=ended.restorable.get(step, log_pb2.Commit()).unverified,
         verdicts=unexpired(ended.verdicts, step, now_ms),
+        provenance=provenance_of(ended, step),
     )
 
 

@@ -11,7 +11,6 @@ from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
 from p2pnet.community.charters.charters import (
     find_charter,
-    find_releases,
     release_json,
     versions_of,
 )
@@ -27,10 +26,8 @@ from p2pnet.log.scores import jobs_before, known_entries, reward_job
 from p2pnet.records.charter import is_release
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
-from p2pnet.records.withdrawals import may_contain
 from p2pnet.training.data.training_data import MEM_SCHEME
 from p2pnet.training.jobs import with_reward
-from p2pnet.v1.data_pb2 import Withdrawal
 from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.v1.records_pb2 import Dataset, Release
 
@@ -57,26 +54,6 @@ async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any
         found = (peer | {"name": names.get(peer["peer_id"])} for peer in row["contributors"])
         row["contributors"] = [peer for peer in found if peer["name"] != ""]  # "" has opted out
     return rows
-
-
-async def trained_on(session: Session, charter_id: str, data: Sequence[Withdrawal]) -> list[int]:
-    """Returns the numbers of the releases whose jobs read any of these datasets, or their copies.
-
-    Raises like `list_releases`.
-    """
-    releases = await find_releases(session, charter_id)
-    logs = await read_logs(session, [each.release for each in releases])
-    numbers = []
-    for found in releases:
-        trained = (log for log in logs if found.release.of in log.lineage)
-        jobs = (job for log in trained for job in jobs_before(log, found.release.step))
-        if any(_may_have_read(job, dataset) for job in jobs for dataset in data):
-            numbers.append(found.number)
-    return numbers
-
-
-def _may_have_read(job: JobBegin, withdrawn: Withdrawal) -> bool:
-    return may_contain(job.dataset, descriptors_of(job).get(job.dataset, Dataset()), withdrawn)
 
 
 async def read_logs(session: Session, releases: Sequence[Release]) -> list[History]:

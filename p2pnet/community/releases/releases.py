@@ -12,6 +12,7 @@ from p2pnet.base.tasks import cancel_all
 from p2pnet.client import names, submission
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.networks import has_guarded_states
+from p2pnet.client.provenance import check_not_withdrawn, inheritance_from
 from p2pnet.client.release_checks import (
     check_digest,
     check_states,
@@ -69,11 +70,13 @@ async def release(
 
     Raises:
         NotFoundError: peers no longer keep that commit. The message lists those that they keep.
-        UsageError: a different network has that name, or the swarm is too small.
+        UsageError: a different network has that name, the swarm is too small, or the weights have
+            learned withdrawn data.
     """
     status = await session.status(network)
     graph = from_json(status.graph)
     _, states = await committed(session, network, graph, step or None)
+    inherited = await inheritance_from(session, network, "released", step)
     name, allow = name or f"{network.name}-{step}", sorted(set(allow)) or _orchestrators(network)
     made = Release(name=name, step=step, of=network.network_id)
     if community_of(network.manifest) and (score := await _score(session, network, graph, step)):
@@ -95,7 +98,7 @@ async def release(
         return made
     if adapters_of(graph):
         await submission.check_fit(session, merged_graph(graph, name), {})  # merging takes minutes
-        merge = Merge(session, network, graph, states)
+        merge = Merge(session, network, graph, states, inherited=inherited)
         known = await _submit_merged(merge, owner, name, access, allow)
         pin = await merge.pin()
     else:
@@ -110,7 +113,7 @@ async def release(
         known = await submission.submit(
             session, with_access(frozen(graph, name), access), owner, new,
             terms=Terms(tuple(allow), pin=pin), kept=kept, kept_in=network.state_url,
-            state_url=network.state_url or None,
+            state_url=network.state_url or None, inherited=inherited,
         )  # fmt: skip
     made.model_digest = pin.model_digest
     made.network_id, made.content = known.network_id, _content(known)
@@ -188,6 +191,7 @@ async def check_proposed(
     released = await _verify_new(session, proposed, graph, await _merged_pin(merge))
     if community is not None:
         _check_community(community, released, proposed)
+        await check_not_withdrawn(session, released, "released")
     if proposed.HasField("score"):
         logged = trained and graph and await _score(session, trained, graph, proposed.step)
         if logged != proposed.score:
@@ -217,7 +221,9 @@ async def check_proposed(
 
 async def check_kept(session: Session, charter_id: str, number: int) -> None:
     """Verifies a release before governors roll back to it; raises NotFoundError if it is pruned."""
-    await verify(session, await session.find(f"{charter_id}@v{number}"))
+    network = await session.find(f"{charter_id}@v{number}")
+    await check_not_withdrawn(session, network, "released again")
+    await verify(session, network)
 
 
 def _check_community(community: Community, released: NetworkInfo, proposed: Release) -> None:

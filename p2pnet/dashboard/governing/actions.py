@@ -360,6 +360,19 @@ class Release(Action):
         )
 
 
+class Prune(Action):
+    """Deletes the networks of these names, which have learned withdrawn data."""
+
+    signs = True  # the charter may still list them
+    networks: Annotated[tuple[Text, ...], Field(min_length=1, max_length=10_000)]
+
+    def command(self) -> list[str]:
+        return ["prune", "--withdrawn", "--yes", "--", *self.networks]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return {"networks": await client.prune(self.networks, withdrawn=True)}
+
+
 class CompareProposal(Action):
     """Compares a release that another governor has proposed."""
 
@@ -502,6 +515,7 @@ ACTIONS: dict[str, type[Action]] = {
     "stop": Stop,
     "compare": Compare,
     "release": Release,
+    "prune": Prune,
     "compare-proposal": CompareProposal,
     "sign": Sign,
     "object": Object,

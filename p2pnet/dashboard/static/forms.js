@@ -16,6 +16,7 @@ export const SCOPES = {
 const decision = whenDecided => result => result.stage == "decided" ? whenDecided(result)
   : result.stage == "withdrawn" ? "Your proposal is withdrawn."
   : "You have signed. It takes effect when enough governors have signed too, in their own dashboards.";
+const BEYOND_REACH = "Backups, and copies that people have exported, cannot be deleted from here.";
 const note = {name: "why", label: "Note for members (optional)"};
 
 const comparing = subject => ({
@@ -140,6 +141,15 @@ export const FORMS = {
     doing: `Switching to ${subject}`,
     done: decision(() => `Members get ${subject} with their next question.`),
   },
+  prune: subject => ({
+    title: "Delete what has learned withdrawn data",
+    about: `This deletes ${subject} for good, so nobody can roll back to them. ${BEYOND_REACH}`,
+    button: "Delete", isDangerous: true,
+    doing: "Deleting the weights",
+    done: ({networks}) => `Deleted ${plural(networks.filter(each => !each.stays).length, "model")}.`,
+    details: ({networks}) => networks.filter(each => each.stays).map(({name, stays}) => `${name} stays: ${stays}. `).join("")
+      + `Members delete their copies once they are online and have the current release. ${BEYOND_REACH}`,
+  }),
   sign: (subject, values) => ({
     title: `Sign: ${subject}`,
     about: "You can withdraw your signature only until enough governors have signed.",

@@ -9,6 +9,8 @@ import {baseModels, currentBase, jobs, trainButton} from "./training.js";
 
 export const decisions = () => part("community", "decisions") ?? {};
 export const titleOf = ({number, name}) => number ? `v${number}, ${name}` : name;
+const withdrawnWeights = () => part("community", "withdrawn_weights") ?? [];
+const hasLearnedWithdrawn = ({name}) => withdrawnWeights().some(each => each.name == name);
 const isMadeFrom = (release, network) => release.of == network.id || release.name == `${network.name}-${release.step}`;
 
 export function score({loss, accuracy}) {
@@ -31,7 +33,7 @@ export function candidates() {
   return ownNetworks().filter(network => {
     const began = network.training?.after_step ?? 0;
     const isTraining = ["running", "waiting"].includes(network.training?.state) || jobs().some(job => job.network_id == network.id);
-    return network.trainable && network.committed_step > began && !isTraining
+    return network.trainable && network.committed_step > began && !isTraining && !hasLearnedWithdrawn(network)
       && !made.some(release => isMadeFrom(release, network) && release.step > began);
   });
 }
@@ -49,6 +51,18 @@ export function downloadButton({number}) {
     && {label: "Download", onclick: () => openAction("export", `v${number}`, {community: name_in_commands, release: number})};
 }
 
+/** Says which weights have learned withdrawn data, and lets a governor delete them. */
+function withdrawnRows() {
+  const found = withdrawnWeights(), current = found.find(each => each.current), spare = found.filter(each => !each.stays);
+  const titles = rows => rows.map(({number, name}) => number ? `v${number}` : name).join(", ");
+  const prune = () => openAction("prune", titles(spare), {networks: spare.map(each => each.name)});
+  return !found.length ? [] : [{
+    key: "withdrawn", name: "Data was withdrawn",
+    details: [`${titles(found)} learned from it.`, current && `Members keep v${current.number} until a new version is trained and released.`],
+    buttons: [isGovernor() && spare.length > 0 && {label: `Delete ${plural(spare.length, "model")}`, style: "danger", onclick: prune}],
+  }];
+}
+
 export function drawReleases() {
   const {releases} = decisions(), current = releases?.find(release => release.current);
   const switchButton = (label, subject, values) => isGovernor() && {label, onclick: () => openAction("release", subject, {...values, compare: true})};
@@ -59,9 +73,9 @@ export function drawReleases() {
   }));
   const released = (releases ?? []).map(release => ({
     key: `${release.proposed_at_ms}`, name: titleOf(release), tooltip: `Model digest ${release.model_digest}`,
-    badges: [release.current && "current"],
+    badges: [release.current && "current", hasLearnedWithdrawn(release) && "learned withdrawn data"],
     details: [release.why, release.step ? countsText(release) : "The imported model, unchanged.", score(release), date(release.proposed_at_ms)],
-    buttons: release.current ? [] : [downloadButton(release), switchButton(release.number < current?.number ? "Roll back" : "Use again", `v${release.number}`, {release: `v${release.number}`})],
+    buttons: release.current || hasLearnedWithdrawn(release) ? [] : [downloadButton(release), switchButton(release.number < current?.number ? "Roll back" : "Use again", `v${release.number}`, {release: `v${release.number}`})],
   }));
   const imported = baseModels().filter(base => current && !releases.some(release => isMadeFrom(release, base))).map(base => ({
     key: base.id, name: base.name, details: ["The imported model, unchanged."],
@@ -70,7 +84,7 @@ export function drawReleases() {
       switchButton(base == currentBase() ? "Roll back" : "Use unchanged", base.name, {release: "latest", model: base.name}),
     ],
   }));
-  setRows($("releases"), [...trained, ...released, ...imported]);
+  setRows($("releases"), [...withdrawnRows(), ...trained, ...released, ...imported]);
   drawNote("releases-note", "decisions", releases, trained.length || released.length ? "" : "None yet. Governors release a model once it has been trained.");
 }
 

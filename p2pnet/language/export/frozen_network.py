@@ -11,6 +11,7 @@ from itertools import count
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import names, submission
 from p2pnet.client.networks import access_of, has_guarded_states
+from p2pnet.client.provenance import inheritance_from
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import Delta, LazyState, held_state
@@ -34,6 +35,7 @@ from p2pnet.language.import_export import files_of, prepare_files
 from p2pnet.log.frozen import States, states_digest
 from p2pnet.records.manifest import Terms, community_of
 from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.v1.log_pb2 import Inheritance
 from p2pnet.v1.records_pb2 import Pin
 
 _CACHED_ADAPTERS_BYTES_MAX = 256 << 20
@@ -85,6 +87,7 @@ class Merge:
     Attributes:
         network, graph, states: the trained network, and one of its commits.
         weights: the merged network's format; "": `merged_format`.
+        inherited: what the merged network takes over, if it is submitted.
     """
 
     session: Session
@@ -92,6 +95,7 @@ class Merge:
     graph: CompiledGraph
     states: States
     weights: str = ""
+    inherited: Inheritance | None = None
     _merged: dict[str, BlobRef] = field(default_factory=dict, init=False)  # by `pin`
     _pin: Pin | None = field(default=None, init=False)
     _adapters: dict[str, bytes] = field(default_factory=dict, init=False)
@@ -170,6 +174,7 @@ class Merge:
         return await submission.submit(
             session, wanted, owner, new, terms=terms, kept=kept, kept_in=network.state_url,
             state_url=network.state_url or None, after_upload=finish_uploads,
+            inherited=self.inherited,
             stored=lambda vnode: progress(next(done), len(new)),
         )  # fmt: skip
 
@@ -220,10 +225,11 @@ async def merge_network(
     """Submits the merged network of a commit, with the same access; see `AsyncNetwork.merge`."""
     status = await session.status(network)
     graph = from_json(status.graph)
-    _, states = await committed(session, network, graph, step)
+    step, states = await committed(session, network, graph, step)
+    inherited = await inheritance_from(session, network, "merged", step)
     await check_states(session, network, states)
     access = inherited_access(await session.policy(), access_of(status, graph))
-    merge = Merge(session, network, graph, states, weights)
+    merge = Merge(session, network, graph, states, weights, inherited)
     made = await merge.submit(owner, name, access, progress=progress)
     if (labels := await names.find(session, network, graph)) != NAMELESS:
         await names.keep(session, made.network_id, owner, labels)

@@ -62,6 +62,6 @@ def test_contribute_review_and_train(tmp_path: Path) -> None:
         until(lambda: not member.client.dataset("facts")["in_mix"], START_S, "the member knows it")
         said = swarm.cli("data", "drop", "facts", node=member).out
         assert "They also delete 2 datasets that jobs made from it" in said  # with the rehearsal
-        assert "club@v1 learned from it" in said
+        assert "club@v1, base-adapter learned from it" in said
         rows = member.client.datasets(internal=True)
         assert not [row for row in rows if facts["dataset_id"] in row["source"]]
