@@ -40,8 +40,8 @@ async def datasets_inherited(
     for _ in range(JOBS_READ_MAX):
         if not release.step or (network := await session.look_up(release.of, ended=True)) is None:
             break
-        genesis = (await history_of(session, network)).genesis
-        assert genesis is not None
+        if (genesis := (await history_of(session, network)).genesis) is None:
+            break  # its record has outlived its former trusted nodes
         graph = from_json(genesis.graph)
         try:
             files = await config_file_of(session, graph) if graph.tokenizer else {}
