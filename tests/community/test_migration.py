@@ -175,6 +175,7 @@ async def test_another_governor_stops_a_job_and_releases_an_earlier_commit(tmp_p
         assert (job["state"], job["detail"]) == ("stopped", f"stopped by the governor {key}")
         with pytest.raises(UsageError, match=r"only its owner.*propose --release STEP --of small"):
             await seen.revert()
+        await asyncio.sleep(10)  # in virtual time, for the steps that were fed already
         step = (await seen.commits())[0]["step"]
         assert step < (await seen.status()).committed_step
         row = await club.bob.propose(release=step, of="small")
