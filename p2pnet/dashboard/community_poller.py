@@ -74,7 +74,7 @@ class CommunityPoller:
             ("decisions", self._decisions, self._actions_done, DECISIONS_EVERY_S),
             ("networks", self._networks, lambda: board.get("networks"), CONTRIBUTORS_EVERY_S),
             ("trainers", self._trainers, self._commits, CONTRIBUTORS_EVERY_S),
-            ("data", self._data, self._data_inputs, DECISIONS_EVERY_S),
+            ("data", self._data, self._data_inputs, CONTRIBUTORS_EVERY_S),
             ("withdrawn_weights", self._withdrawn_weights, self._actions_done, DECISIONS_EVERY_S),
         )
         async with asyncio.TaskGroup() as group:
