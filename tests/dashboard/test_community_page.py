@@ -407,6 +407,12 @@ def test_signing_names_what_it_displaces_first(page: browsers.Page) -> None:
     browsers.expect(warning).to_be_visible()
 
 
+def test_a_signer_can_withdraw(page: browsers.Page) -> None:
+    show(page, community("club"), GOVERNOR | {"contributions": []})
+    page.get_by_role("button", name="Withdraw signature").click()
+    browsers.expect(page.get_by_role("dialog")).to_contain_text("nobody can sign it any more")
+
+
 def test_a_finished_action_does_not_hide_the_next_step(page: browsers.Page) -> None:
     view = community("club")
     view["community/decisions"]["proposals"] = []

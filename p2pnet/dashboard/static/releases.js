@@ -94,6 +94,8 @@ export function drawReleases() {
 export const awaitsMe = ({signatures, objections, added_governors}) =>
   (isGovernor() || added_governors.includes(owner?.key)) && !signatures.includes(owner.key) && !(owner.key in objections);
 
+const isSigned = ({signatures}) => signatures.includes(owner?.key);
+
 const changesOf = ({release, added_data, removed_data, others, migrates}) => [
   release && `Members get ${release.name}${release.step ? "" : ", the imported model"}`,
   release && countsText(release),
@@ -120,6 +122,11 @@ function proposalButtons(proposal) {
   ];
 }
 
+const signerButtons = proposal => [
+  ...proposal.added_data.map(id => reviewButton(id, proposal.added_data.length > 1)),
+  {label: "Withdraw signature", onclick: () => openAction("withdraw-signature", headingOf(proposal), {proposal: proposal.decision})},
+];
+
 export function drawProposals() {
   const {proposals = []} = decisions();
   $("open-section").hidden = !proposals.length;
@@ -130,6 +137,6 @@ export function drawProposals() {
     setLines(find(".changes"), "li", changesOf(proposal));
     setText(find(".signed"), `Signed by ${proposal.signatures.map(id => name(id)).join(", ")}: ${proposal.missing}.`);
     setLines(find(".objections"), "li", Object.entries(proposal.objections).map(([who, why]) => `${name(who)} objects: ${why}`));
-    setButtons(find(".buttons"), awaitsMe(proposal) ? proposalButtons(proposal) : []);
+    setButtons(find(".buttons"), awaitsMe(proposal) ? proposalButtons(proposal) : isSigned(proposal) ? signerButtons(proposal) : []);
   });
 }
