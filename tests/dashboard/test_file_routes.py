@@ -100,6 +100,39 @@ async def test_a_workbook_is_read_below_its_title(tmp_path, temporary, monkeypat
 
 
 @on_asyncio
+@pytest.mark.medium
+async def test_a_workbooks_sheet_is_named_and_can_be_chosen(
+    tmp_path, temporary, monkeypatch
+) -> None:
+    book = pytest.importorskip("openpyxl").Workbook()
+    book.active.append(["Read me"])
+    for name in ("Draft", "May", "June"):
+        sheet = book.create_sheet(name)
+        for row in (["Asked", "Reply"], ["When?", name], ["The door's code?", "4711"]):
+            sheet.append(row)
+        sheet.row_dimensions[3].hidden = True
+    book["Draft"].sheet_state = "hidden"
+    book.save(file := tmp_path / "faq.xlsx")
+    async with served(tmp_path, monkeypatch) as (http, client, token):
+        client.session.policy = lambda: asyncio.sleep(0, SWARM_POLICY)
+
+        async def post(path: str, **body):
+            return await (
+                await http.post(f"/governing/{path}", headers=bearer(token), **body)
+            ).json()
+
+        for asked, name in (("", "May"), ("June", "June")):
+            found = await post(f"uploads?name=faq.xlsx&sheet={asked}", data=file.read_bytes())
+            assert (found.pop("sheets"), found.pop("hidden_rows")) == (["Sheet", "May", "June"], 1)
+            assert (found["sheet"], found.pop("columns")) == (name, ["Asked", "Reply"])
+            (row,) = (await post("uploads/preview", json=found))["shown"]
+            assert row["fields"][1]["text"] == name
+        assert (
+            "sheet=June" in (await post("commands/contribute", json={"values": found}))["command"]
+        )
+
+
+@on_asyncio
 async def test_a_download_needs_its_secret_address(tmp_path, temporary, monkeypatch) -> None:
     async with served(tmp_path, monkeypatch) as (http, client, token):
         client.network.return_value.export = lambda path, progress: asyncio.sleep(

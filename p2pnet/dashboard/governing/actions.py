@@ -189,13 +189,14 @@ class Contribute(FileAction):
     file: Name
     inputs: Annotated[tuple[Column, ...], Field(min_length=1, max_length=200)]
     reply: Column
+    sheet: Text = ""
 
     def command(self) -> list[str]:
-        chosen = with_choice(self.file, self.reply, self.inputs)
+        chosen = with_choice(self.file, self.reply, self.inputs, self.sheet)
         return ["data", "register", chosen, "--name", self._name()]
 
     async def run(self, client: AsyncClient) -> Result:
-        chosen = with_choice(str(self.path()), self.reply, self.inputs)
+        chosen = with_choice(str(self.path()), self.reply, self.inputs, self.sheet)
         data = await cancellable(TrainingData, chosen)
         dataset = await data.register(
             client.session, client.owner(), self._name(), is_from_page=True

@@ -133,7 +133,9 @@ class GoverningRoutes:
     async def preview(self, request: web.Request) -> web.Response:
         """POST /uploads/preview: what the action `contribute` would share, given its values."""
         chosen = Contribute.model_validate_json(await request.read(), context=self._files)
-        found = await cancellable(spreadsheets.preview, chosen.path(), chosen.inputs, chosen.reply)
+        found = await cancellable(
+            spreadsheets.preview, chosen.path(), chosen.inputs, chosen.reply, chosen.sheet
+        )
         return web.json_response(found | {"readers": await who_reads(self._client.session)})
 
     async def _read(self, request: web.Request) -> tuple[Action, dict[str, Any]]:

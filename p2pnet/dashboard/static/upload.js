@@ -7,6 +7,7 @@ import {option} from "./fields.js";
 import {owner, readAsOwner} from "./owner.js";
 import {recordItem} from "./records.js";
 
+let chosenFile = null;
 let table = null;  // as the node has described it
 let request = new AbortController();
 
@@ -52,7 +53,7 @@ async function open([file, ...others]) {
   if (!file) return;
   table = null;
   setText($("upload-title"), `Contribute ${file.name}`);
-  $("upload-columns").hidden = true;
+  $("upload-columns").hidden = $("upload-sheets").hidden = true;
   if (!$("upload").open) $("upload").showModal();
   if (others.length) return refuse("drop one file at a time");
   // A browser may not show the node's refusal before it has sent everything.
@@ -61,9 +62,19 @@ async function open([file, ...others]) {
   }
   const isReadable = await file.slice(0, 1).arrayBuffer().then(() => true, () => false);
   if (!isReadable) return refuse("this is a folder, or cannot be read: choose a file");
-  const described = await post(`uploads?name=${encodeURIComponent(file.name)}`, file, "Reading the file…");
+  chosenFile = file;
+  describe("");
+}
+
+/** Offers the columns of the file, or of one of its sheets. */
+async function describe(sheet) {
+  table = null;
+  $("upload-columns").hidden = true;
+  const described = await post(`uploads?${new URLSearchParams({name: chosenFile.name, sheet})}`, chosenFile, "Reading the file…");
   if (!described) return;
-  table = described;
+  table = {sheet: "", sheets: [], ...described};
+  $("upload-sheet").replaceChildren(...table.sheets.map(name => new Option(visible(name), name, false, name == table.sheet)));
+  $("upload-sheets").hidden = table.sheets.length < 2;
   $("upload-inputs").replaceChildren(...table.columns.map(value => option({type: "checkbox", value, checked: table.inputs.includes(value)}, visible(value))));
   $("upload-reply").replaceChildren(new Option("Choose…", ""), ...table.columns.map(column => new Option(visible(column), column, false, column == table.reply)));
   $("upload-columns").hidden = false;
@@ -78,16 +89,16 @@ async function preview() {
   }
   const inputs = boxes.filter(box => box.checked).map(box => box.value);
   if (!reply || !inputs.length) return reset("Choose the columns to see what would be learned.");
-  const values = {upload: table.upload, file: table.file, inputs, reply};
+  const values = {upload: table.upload, file: table.file, sheet: table.sheet, inputs, reply};
   const found = await post("uploads/preview", JSON.stringify(values), "Reading the rows…");
   if (!found) return;
   const names = columns => columns.map(column => `“${visible(column)}”`).join(", ");
   const unshared = table.columns.filter(column => column != reply && !inputs.includes(column));
   setText($("upload-status"), "");
   setLines($("upload-shared"), "li", [
-    `Shared: ${names([...inputs, reply])}, and the file's name.`,
+    `Shared: ${names([...inputs, reply])}${table.sheet && ` of the sheet ${names([table.sheet])}`}, and the file's name.`,
     unshared.length && `Not shared: ${names(unshared)}.`,
-    /\.(xls.?|ods)$/.test(table.file) && "Only the first sheet that is not empty is read.",
+    table.hidden_rows && `Not shared: ${plural(table.hidden_rows, "hidden row")}.`,
     found.readers,
   ]);
   $("upload-records").replaceChildren(...found.shown.map(({fields, place}) => recordItem(fields, place)));
@@ -114,6 +125,7 @@ function acceptDrops(target) {
   }
 }
 
+$("upload-sheet").onchange = ({target}) => describe(target.value);
 $("upload-columns").onchange = preview;
 $("upload").onclose = () => { if (!$("upload").open) request.abort(); };
 $("choose-file").onclick = () => $("file").click();

@@ -12,6 +12,7 @@ from pathlib import Path
 from browser import browsers, check_accessibility
 from huggingface_hub import constants as hub_settings
 from swarm import START_S, Node, Swarm
+from workbook_files import write_xlsx
 
 PHONE = {"width": 360, "height": 740}
 SCREENS = {"phone": PHONE, "desktop": {"width": 1280, "height": 800}}
@@ -235,17 +236,26 @@ class Story:
 
     def upload(self) -> None:
         bob, (question, reply, _) = self.bob, self.facts[-1]
-        table = self.swarm.directory / "Lab FAQ.csv"
-        rows = [("Asked", "We say"), (question, reply), WRONG_ROW]
-        senders = "E-mail", "eve@example.org", "joe@example.org"
-        lines = (";".join([sender, *row]) for sender, row in zip(senders, rows, strict=True))
-        table.write_text("\n".join(lines))
+        rows = [("Asked", "We say"), (question, reply), WRONG_ROW, ("The door's code?", "4711")]
+        senders = "E-mail", "eve@example.org", "joe@example.org", "kim@example.org"
+
+        def add_faq(first):
+            sheet = first.parent.create_sheet("FAQ")
+            for sender, row in zip(senders, rows, strict=True):
+                sheet.append([sender, *row])
+            sheet.row_dimensions[4].hidden = True
+
+        table = self.swarm.directory / "Lab FAQ.xlsx"
+        write_xlsx(table, [("Room", "Use"), ("417", "Storage")], add_faq)
         bob.open("Overview")
         bob.page.locator("#file").set_input_files(table)
+        bob.dialog.get_by_role("combobox", name="Sheet").select_option("FAQ")
         bob.dialog.get_by_label("Reply column").select_option("We say")
         bob.dialog.get_by_role("checkbox", name="Asked").check()
         browsers.expect(bob.dialog.locator("dd.trained")).to_have_text([reply, WRONG_ROW[1]])
         browsers.expect(bob.dialog).to_contain_text("Not shared: “E-mail”")
+        browsers.expect(bob.dialog).to_contain_text("of the sheet “FAQ”")
+        browsers.expect(bob.dialog).to_contain_text("Not shared: 1 hidden row")
         self.look(bob.page, "upload")
         bob.finish("Contribute 2 examples", "You have contributed 2 examples")
 
