@@ -96,7 +96,7 @@ async def test_half_train_while_the_others_verify(
         starts, replays = dict[bytes, pnode_pb2.RoundStart](), set[bytes]()
 
         def look(request: Request, reply: Reply) -> None:
-            starts.update((each.base, each) for each in request.starts)
+            starts.update((each.digest, each) for each in request.starts)
             replays.add(pnode_pb2.UpdateReport.FromString(reply.repeated.payload).update.digest)
 
         tamper(monkeypatch, swarm["x"], look)

@@ -151,7 +151,7 @@ class Worker:
     def _advance(self, request: RoundRequest) -> None:
         """Starts the requested work, and cancels other work."""
         self._timed("load", request.job, LOAD_S, RoundReply)
-        starts, base = {each.digest: each for each in request.starts}, request.base
+        starts, base = {each.digest: each for each in request.starts}, request.start_digest
         if base in starts and not request.publish:
             is_behind = self._held not in starts
             takes_s = 0.0 if self._held == base else WEIGHTS_S if is_behind else DELTA_S
@@ -312,7 +312,7 @@ class Worker:
     def _aggregate(self, request: RoundRequest) -> RoundReply:
         log, weights = self._around.log, [BlobRef(digest=bytes(32))]
         if request.publish:
-            start = RoundStart(step=request.after_step, digest=request.base, weights=weights)
+            start = RoundStart(step=request.after_step, digest=request.start_digest, weights=weights)
         else:
             digest = sha256(b"".join(each.signature for each in request.reports))
             states = stored(log.states, digest, self._around.trusted)
