@@ -9,7 +9,7 @@ says why. `community/state` is what `p2pnet status` prints.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -19,6 +19,7 @@ from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import runs_in
+from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import find_names
 from p2pnet.client.withdrawals import with_withdrawals, withdrawals
@@ -34,12 +35,15 @@ from p2pnet.dashboard.watcher import Board
 from p2pnet.data.dataset_json import dataset_json
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.inspection.job_timeline import job_timeline, timeline_json
+from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
 from p2pnet.records.excerpts import Statuses, original_of
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
 from p2pnet.storage.contributions import states_of
+from p2pnet.v1.common_pb2 import Signed
 from p2pnet.v1.gossip_pb2 import MemberRecord
+from p2pnet.v1.records_pb2 import Release
 
 LOCAL_EVERY_S = 2.0
 INPUTS_EVERY_S = 0.5
@@ -66,6 +70,7 @@ class CommunityPoller:
         self._replaced: Mapping[str, str] = {}  # as the trusted nodes have last said
         self._me = ""
         self._weights_read_for: object = None
+        self._closed: dict[str, Signed] = {}  # the manifests of cancelled releases, by network id
 
     async def run(self, *, with_timeline: bool = False) -> None:
         """Polls until cancelled."""
@@ -152,9 +157,13 @@ class CommunityPoller:
     async def _decisions(self, community: Community) -> dict[str, Any]:
         state = await charters.find_charter(self._session, community.community_id)
         versions = await charters.versions_of(self._session, state)
+        decided = numbered(versions)[::-1]
+        pruned = await self._pruned([each.release for each in decided if not each.is_current])
         releases = [
-            community_view.release_of(row) | pick(row, "proposed_at_ms why number current")
-            for row in map(charters.release_json, reversed(numbered(versions)))
+            community_view.release_of(row)
+            | pick(row, "proposed_at_ms why number current")
+            | {"pruned": row["network_id"] in pruned}
+            for row in map(charters.release_json, decided)
         ]
         proposals = list(map(community_view.proposal_of, charters.proposals_json(state)))
         shown = releases + [each["release"] for each in proposals if each["release"]]
@@ -166,6 +175,20 @@ class CommunityPoller:
                 release["counts"] = community_view.counts_of(comparison)
         has_new_data = community_view.has_new_data(versions)
         return {"releases": releases, "proposals": proposals, "has_new_data": has_new_data}
+
+    async def _pruned(self, releases: Sequence[Release]) -> set[str]:
+        """The network ids of those that are pruned. A closed log is read only once."""
+        closed = await find_logs(self._session, closed=True) if releases else {}
+        names = {release.name for release in releases}
+        new = {
+            key: closed[key] for key in closed.keys() - self._closed if closed[key].name in names
+        }
+        for log in await read_replicated_logs(self._session, new):
+            if log.manifest is not None and log.closing is not None:
+                self._closed[log.network_id] = log.manifest
+        self._closed = {key: self._closed[key] for key in closed.keys() & self._closed}
+        manifests = self._closed.values()
+        return {each.network_id for each in releases if any(is_release(each, m) for m in manifests)}
 
     async def _withdrawn_weights(self, community: Community) -> Any:
         """This reads all logs, so it is repeated only after a change."""

@@ -11,6 +11,8 @@ from released_models import TOKENS, model  # noqa: F401
 
 from p2pnet.client import datasets
 from p2pnet.community.releases import stored_comparisons
+from p2pnet.dashboard.community_poller import CommunityPoller
+from p2pnet.dashboard.watcher import Board
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.orchestrator.stored_networks import FINISHED_S
 from p2pnet.training.quality.comparison_text import QUESTION_KINDS
@@ -109,5 +111,7 @@ async def test_node_that_missed_a_pruning_does_not_bring_it_back(
         await asyncio.sleep(UNUSED_S)
         assert "w1-7" not in {row["name"] for row in await founder.migrate()}
         assert [row["pruned"] for row in await club.bob.releases()] == [True, False]
+        shown = await CommunityPoller(club.bob.session, Board())._decisions(club.swarm.community)
+        assert [row["pruned"] for row in shown["releases"]] == [False, True]
         with pytest.raises(NotFoundError, match="club@v1 was pruned, so"):
             await club.bob.network("club@v1")

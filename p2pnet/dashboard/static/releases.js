@@ -73,9 +73,9 @@ export function drawReleases() {
   }));
   const released = (releases ?? []).map(release => ({
     key: `${release.proposed_at_ms}`, name: titleOf(release), tooltip: `Model digest ${release.model_digest}`,
-    badges: [release.current && "current", hasLearnedWithdrawn(release) && "learned withdrawn data"],
+    badges: [release.current && "current", release.pruned ? "deleted" : hasLearnedWithdrawn(release) && "learned withdrawn data"],
     details: [release.why, release.step ? countsText(release) : "The imported model, unchanged.", score(release), date(release.proposed_at_ms)],
-    buttons: release.current || hasLearnedWithdrawn(release) ? [] : [downloadButton(release), switchButton(release.number < current?.number ? "Roll back" : "Use again", `v${release.number}`, {release: `v${release.number}`})],
+    buttons: release.current || release.pruned || hasLearnedWithdrawn(release) ? [] : [downloadButton(release), switchButton(release.number < current?.number ? "Roll back" : "Use again", `v${release.number}`, {release: `v${release.number}`})],
   }));
   const imported = baseModels().filter(base => current && !releases.some(release => isMadeFrom(release, base))).map(base => ({
     key: base.id, name: base.name, details: ["The imported model, unchanged."],
