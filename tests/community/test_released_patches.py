@@ -12,7 +12,6 @@ from unittest import mock
 
 import pytest
 from community_club import Club, founded
-from p2pnet.v1.stored_pb2 import MergePatch
 from patchable_model import model as model
 from released_models import TOKENS
 
@@ -24,6 +23,7 @@ from p2pnet.graph.compiler import JSON_BYTES_MAX
 from p2pnet.language.export import frozen_network
 from p2pnet.language.export.lora_merge import apply_patch
 from p2pnet.storage import transfers
+from p2pnet.v1.stored_pb2 import MergePatch
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 

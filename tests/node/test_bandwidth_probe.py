@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
-from p2pnet.v1.bandwidth_pb2 import EchoRequest
 
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.node import bandwidth_probe
@@ -23,6 +22,7 @@ from p2pnet.node.bandwidth_probe import (
     Measurement,
     ProbeTargets,
 )
+from p2pnet.v1.bandwidth_pb2 import EchoRequest
 
 MBIT = 125_000
 

@@ -76,6 +76,7 @@ class DilocoTraining(RoundStrategy):
         self._updates: tuple[common_pb2.Signed, ...] = ()  # the accepted ones, once that is decided
         self._began = self._concluded_at = 0.0
         self._ahead_since = math.inf  # when peers were told to start the next round
+        self._missed: list[str] = []  # peers that have missed the last step; others repeat it
 
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
         if self._round is None:
@@ -229,6 +230,9 @@ class DilocoTraining(RoundStrategy):
         speeds = self._speeds()
         if not speeds or not self._may_begin(self._is_anybody_coming):
             return
+        if not self._last_step_retries:
+            self._missed.clear()
+        speeds = {peer: speeds[peer] for peer in speeds if peer not in self._missed} or speeds
         if network.committed_step not in (self._after, self._new_step):  # by a rollback
             self._ledger = self._new_ledger()
         links = [network.hosts.members.get(peer) for peer in speeds]
@@ -397,6 +401,7 @@ class DilocoTraining(RoundStrategy):
                     self._wrap_up(peers, self._after)
                 case RequestOuterStep(peers):
                     if self._must_repeat(self._ledger, opened([self._made[p] for p in peers])):
+                        self._missed += [peer for peer in self._assignments if peer not in peers]
                         self._round.phase = Phase.OVER
                         self._ended(self._round, self._after, INCOMPLETE)
                         return

@@ -312,7 +312,9 @@ class Worker:
     def _aggregate(self, request: RoundRequest) -> RoundReply:
         log, weights = self._around.log, [BlobRef(digest=bytes(32))]
         if request.publish:
-            start = RoundStart(step=request.after_step, digest=request.start_digest, weights=weights)
+            start = RoundStart(
+                step=request.after_step, digest=request.start_digest, weights=weights
+            )
         else:
             digest = sha256(b"".join(each.signature for each in request.reports))
             states = stored(log.states, digest, self._around.trusted)
