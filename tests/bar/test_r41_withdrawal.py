@@ -260,7 +260,8 @@ class Story(Club):
         for row in kept:
             await self.governor.verify_release(step=f"v{row['number']}")
         held, _ = await datasets.stored_datasets(self.governor.session)
-        assert sum(dataset.about.is_adapter for dataset, _ in held.values()) == len(kept)
+        adapters = [dataset for dataset, _ in held.values() if dataset.about.is_adapter]
+        assert len(adapters) == len({row["digest"] for row in kept})  # equal ones are shared
 
 
 async def run_story(path: Path, model: Path, seed: int, *, prunes_first: bool) -> None:
