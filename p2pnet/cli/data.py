@@ -146,8 +146,13 @@ def _contribution_lines(row: dict[str, Any], readers: str) -> Iterator[str]:
 @client_options
 def list_(internal: bool, common: CommonOptions) -> None:
     """List the datasets that people have registered, with their authors."""
+    from p2pnet.client.rejections import rejections
+
     with common.connect() as client:
         rows = client.datasets(internal=internal)
+        if client.run(client.session.community()):
+            for row in client.run(rejections(client.session, client.owner())):
+                click.echo(row["text"], err=True)
     none = "Nobody has registered a dataset: `p2pnet data register` does that."
     common.print(rows, map(_line, rows), none)
 

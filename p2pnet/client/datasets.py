@@ -512,7 +512,16 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
     else:
         own = await find_own(session, owner, name)
         dataset, holders = await existing(session, own.dataset_id if own else name)
-    request = data_pb2.DropDatasetRequest(drop=sign_drop(owner, dataset.dataset_id))
+    about, rejection = dataset.about, None
+    if about.owner != owner.public_key and not dataset.is_internal:
+        rejection = records_pb2.Rejection(
+            author=about.owner,
+            name=about.name,
+            rejected_at_ms=wall_ms(),
+            are_chat_examples=about.records.are_chat_examples,
+        )
+    signed = sign_drop(owner, dataset.dataset_id, rejection=rejection)
+    request = data_pb2.DropDatasetRequest(drop=signed)
     dropped = 0
     for peer_id in dict.fromkeys(holders):
         try:

@@ -56,10 +56,14 @@ class NoRoomError(UsageError):
     graph: CompiledGraph
 
 
+class NameTakenError(UsageError):
+    """Another network has the name."""
+
+
 def name_taken(network: NetworkInfo) -> UsageError:
     """Builds the error for submitting a network whose name is taken."""
     name = network.name
-    return UsageError(
+    return NameTakenError(
         f"a network named {name!r} exists already ({network.network_id}), or did within the last "
         f"minute: continue with it (`p2pnet train {shlex.quote(name)}`, in Python "
         f"`client.network({name!r})`), or use another name (--name, in Python `name=`)"

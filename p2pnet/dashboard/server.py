@@ -24,6 +24,7 @@ from aiohttp import web
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import DataDir
 from p2pnet.client.inference.held_release import held_model
+from p2pnet.client.rejections import rejections
 from p2pnet.client.session import Session
 from p2pnet.community.charters import charters
 from p2pnet.community.membership import credits as credited
@@ -35,8 +36,9 @@ from p2pnet.dashboard.governing.files import (
     Files,
     delete_abandoned_folders,
 )
-from p2pnet.dashboard.governing.routes import GoverningRoutes, Join
+from p2pnet.dashboard.governing.routes import GoverningRoutes
 from p2pnet.dashboard.governing.runner import ActionRunner
+from p2pnet.dashboard.node_settings import NodeSettings, SettingsRoutes
 from p2pnet.dashboard.watcher import Board, Watcher, node_session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.http_api.access import Access
@@ -67,8 +69,8 @@ _HEARTBEAT = b'data: {"name": "heartbeat", "value": null}\n\n'
 
 _SCRIPTS = (
     "actions", "changes", "common", "community", "comparison", "dashboard", "fields", "forms",
-    "machine", "machines", "models", "networks", "owner", "records", "releases", "review", "tabs",
-    "training", "upload", "welcome",
+    "machine", "machines", "models", "networks", "owner", "records", "releases", "review",
+    "settings", "tabs", "training", "upload", "welcome",
 )  # fmt: skip
 _FILES = {
     "/": ("dashboard.html", "text/html"),
@@ -101,7 +103,7 @@ class Dashboard:
         session: has the node's key.
         client: has the owner's key.
         in_node: whether they run in the node's process.
-        join: restarts that node as a member of a community.
+        node: restarts that node.
     """
 
     def __init__(
@@ -112,12 +114,12 @@ class Dashboard:
         token: str,
         *,
         in_node: bool,
-        join: Join | None = None,
+        node: NodeSettings | None = None,
     ) -> None:
         self._client = client
         self._runner = ActionRunner(lambda: AsyncClient(data_dir=data_dir))
         self._data_dir = data_dir
-        self._in_node, self._join = in_node, join
+        self._in_node, self._node = in_node, node
         self._files = Files()
         self._session = session
         self._watch = Watcher(session, self._poll_community)
@@ -140,13 +142,16 @@ class Dashboard:
         app.router.add_get("/credits", self.credits)
         app.router.add_get("/contributions", self.contributions)
         app.router.add_get("/contributions/{id}", self.review)
+        app.router.add_get("/rejections", self.rejections)
         app.router.add_post("/pause", controls.pause)
         app.router.add_post("/resume", controls.resume)
         app.router.add_get("/owner", self.owner)
         app.router.add_get("/open/{ticket}", partial(launch.redeem, self._owner))
         app.router.add_get("/downloads/{id}/{name}", self.download)
+        SettingsRoutes(self._node, self._owner, self._is_busy).add_to(app)
+        join = self._node.join if self._node else None
         governing = GoverningRoutes(
-            self._client, self._runner, self._owner, self._data_dir, self._files, self._join
+            self._client, self._runner, self._owner, self._data_dir, self._files, join
         )
         app.add_subapp("/governing", governing.app())
         api = Api(self._client, Access(owner=self._owner, prefix=_CHAT))
@@ -200,6 +205,9 @@ class Dashboard:
         if path == "/changes" and is_secret(request.query.get("token", ""), self._owner.token):
             return True
         return await self._owner.is_caller(request)
+
+    def _is_busy(self) -> bool:
+        return any(run.to_json()["state"] == "running" for run in self._runner.runs.values())
 
     async def _poll_community(self, board: Board) -> None:
         poller = CommunityPoller(self._session, board, lambda: self._runner.finished)
@@ -307,6 +315,12 @@ class Dashboard:
         async with asyncio.timeout(FIRST_VIEW_S):
             return web.json_response(await waiting_datasets(self._session))
 
+    async def rejections(self, request: web.Request) -> web.Response:
+        """GET /rejections: the owner's datasets that a governor has lately rejected."""
+        self._owner.check_token(request)
+        async with asyncio.timeout(FIRST_VIEW_S):
+            return web.json_response(await rejections(self._session, self._client.owner()))
+
     async def review(self, request: web.Request) -> web.Response:
         """GET /contributions/{id}?start=N, for the owner: a community's data may be private."""
         self._owner.check_token(request)
@@ -353,7 +367,7 @@ async def serve(
     stop: asyncio.Event,
     *,
     in_node: bool = False,
-    join: Join | None = None,
+    node: NodeSettings | None = None,
 ) -> None:
     """Serves the dashboard of the node in `data_dir` on a listening socket, until `stop` is set.
 
@@ -362,7 +376,7 @@ async def serve(
     """
     async with node_session(data_dir) as session, AsyncClient(data_dir=data_dir) as client:
         dashboard = Dashboard(
-            session, client, DataDir(data_dir).path, token, in_node=in_node, join=join
+            session, client, DataDir(data_dir).path, token, in_node=in_node, node=node
         )
         await run_app(dashboard.app(), listener, stop)
 

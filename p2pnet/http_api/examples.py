@@ -14,6 +14,7 @@ from aiohttp import web
 from pydantic import AwareDatetime, BaseModel, Field
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.client.rejections import rejections
 from p2pnet.community.dataset_withdrawal import report, report_lines
 from p2pnet.errors import UsageError
 from p2pnet.http_api.http_owner import Owner
@@ -99,11 +100,17 @@ class ExampleRoutes:
         return web.json_response({})
 
     async def contribution(self, request: web.Request) -> web.Response:
-        """GET /contribution: who could read one, and the user's last one."""
+        """GET /contribution: who could read one, the user's last one, and any later rejection."""
         self._owner.check_token(request)
-        session = self._client.session
-        last = await contributing.last_contribution(session, self._client.owner())
-        return web.json_response({"readers": await contributing.who_reads(session), "last": last})
+        session, author = self._client.session, self._client.owner()
+        last = await contributing.last_contribution(session, author)
+        rejected = [
+            row["text"]
+            for row in await rejections(session, author)
+            if row["are_chat_examples"] and not (last and last["created_at_ms"] > row["at_ms"])
+        ]
+        readers = await contributing.who_reads(session)
+        return web.json_response({"readers": readers, "last": last, "rejected": rejected[:1]})
 
     async def contribute(self, request: web.Request) -> web.Response:
         """POST /contribution: contributes the saved examples, if `reviewed` has just their ids."""

@@ -8,7 +8,7 @@ from aiohttp import web
 
 _SCRIPTS = (
     "access", "cards", "chat", "common", "conversations", "drafts", "examples", "feedback",
-    "generation", "guests", "models", "rendering", "sidebar",
+    "generation", "guests", "models", "rendering", "sidebar", "waits",
 )  # fmt: skip
 _TYPES = {"chat.css": "text/css", **{f"{name}.js": "text/javascript" for name in _SCRIPTS}}
 PAGE_PATHS = ("/", *(f"/{name}" for name in _TYPES))

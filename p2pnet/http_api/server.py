@@ -167,6 +167,8 @@ class Api:
             text, stays_here = await network.who_answers(), await network.runs_locally()
         except ResourceError as error:
             text, stays_here = f"Not available: {redacted(str(error))}.", True
+        if name != network.name and text.startswith(f"{network.name} "):  # a community's name
+            text = f"{name} ({network.name}){text.removeprefix(network.name)}"
         is_allowed = not local and (await choice_of(self._client.session)).read() is False
         found = {"text": text, "local": stays_here, "only_local": stays_here and not is_allowed}
         return web.json_response(found | {"awaited": network.info.stands_in_for or None})

@@ -20,6 +20,19 @@ NO_STATE_URL = "a community keeps its states on its trusted nodes, so --state wo
 
 
 @dataclass(frozen=True, slots=True)
+class LimitFlag:
+    """A resource limit as its user has written it; `text` is "" for the default.
+
+    Attributes:
+        fixed_by: the file or the environment that sets it, and so overrides a remembered flag.
+    """
+
+    key: str
+    text: str
+    fixed_by: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeConfig:
     """The configuration of a node."""
 
@@ -98,6 +111,8 @@ class NodeConfig:
     """The link of the community to join, instead of `service`. Its hints belong in `bootstrap`."""
     allow_sleep: bool = True
     """Whether the machine may go to sleep even while the swarm needs it."""
+    limit_flags: tuple[LimitFlag, ...] = ()
+    """The flags behind the limits above, for the dashboard."""
 
     @property
     def relayed_bytes_per_s(self) -> float:

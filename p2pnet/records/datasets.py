@@ -165,11 +165,16 @@ def dataset_id_of(signed: common_pb2.Signed) -> str:
 
 
 def sign_drop(
-    owner: KeyPair, dataset_id: str, *, is_withdrawal: bool = False, remainder: str = ""
+    owner: KeyPair,
+    dataset_id: str,
+    *,
+    is_withdrawal: bool = False,
+    remainder: str = "",
+    rejection: records_pb2.Rejection | None = None,
 ) -> common_pb2.Signed:
     """Signs the owner's statement that holders may delete a dataset."""
     drop = records_pb2.DatasetDrop(
-        dataset_id=dataset_id, is_withdrawal=is_withdrawal, remainder=remainder
+        dataset_id=dataset_id, is_withdrawal=is_withdrawal, remainder=remainder, rejection=rejection
     )
     return owner.sign(keys.DATASET_DROP, drop.SerializeToString(deterministic=True))
 
@@ -180,7 +185,7 @@ def open_drop(signed: common_pb2.Signed) -> tuple[str, bytes]:
     Raises:
         ForgedError, MalformedError: the statement is invalid.
     """
-    drop = parse_canonical(records_pb2.DatasetDrop, signed.payload, 128)
+    drop = parse_canonical(records_pb2.DatasetDrop, signed.payload, 1024)
     keys.verify(keys.DATASET_DROP, signed)
     check_network_id(drop.dataset_id)
     return drop.dataset_id, signed.public_key

@@ -64,6 +64,7 @@ from p2pnet.v1.records_pb2 import DatasetDrop
 
 logger = logging.getLogger(__name__)
 
+REJECTIONS_MAX = 20  # in one reply
 UPLOAD_IDLE_S = 600.0  # an unfinished upload is deleted this long after its last shard
 SYNC_TIMEOUT_S = 20.0
 TOMBSTONES_MAX = 1024  # of members' datasets
@@ -251,12 +252,28 @@ class CommunityDatasets(DatasetService):
 
     # Calls
 
+    def _rejections(self, author: bytes) -> list[common_pb2.Signed]:
+        found = [
+            (DatasetDrop.FromString(signed.payload).rejection, signed)
+            for signed in self._dropped.values()
+            if author in signed.payload
+        ]
+        found.sort(key=lambda pair: -pair[0].rejected_at_ms)
+        governors = self._policy().governors
+        return [
+            signed
+            for rejection, signed in found
+            if rejection.author == author and peer_id_of(signed.public_key) in governors
+        ][:REJECTIONS_MAX]
+
     async def _list(
         self, request: data_pb2.ListDatasetsRequest, caller: Caller
     ) -> data_pb2.ListDatasetsReply:
         community = self._policy()
         if community.serves_strangers:
             return await super()._list(request, caller)
+        if request.rejected_of:
+            return data_pb2.ListDatasetsReply(dropped=self._rejections(request.rejected_of))
         reply, known = data_pb2.ListDatasetsReply(), dict.fromkeys(request.known)
         for name, dataset in self._kept.items():
             if not self._holds(name) or (request.name and not dataset.is_named(request.name)):

@@ -7,6 +7,7 @@ import inspect
 import logging
 import shlex
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -28,6 +29,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.waits import waiting
 from p2pnet.cli import cli
 from p2pnet.client.connection import RetryBudget
+from p2pnet.client.submission import name_taken
 from p2pnet.community.charters import charters
 from p2pnet.dashboard.governing import actions
 from p2pnet.dashboard.governing.comparison_view import comparison_of
@@ -40,7 +42,7 @@ ONE_CALL = [
     ("accept", {"dataset": "d1"}),
     ("accept", {"dataset": "d1", "without": [0, 4]}),
     ("found", {"name": "atlas", "by": NOTE}),
-    ("found", {"name": "atlas", "private": False}),
+    ("found", {"name": "Chess Club", "private": False}),
     ("reject", {"dataset": "d1"}),
     ("remove", {"dataset": "d1"}),
     ("compare", {"model": "week1", "release": "best"}),
@@ -115,6 +117,28 @@ async def test_training_has_the_commands_defaults_and_can_be_stopped() -> None:
     await (stop := actions.Stop(model="week1")).run(client)
     client.network.assert_awaited_with(parsed(stop.command()).params["name"])
     network.stop_job.assert_awaited_once()
+
+
+@pytest.mark.parametrize(
+    ("pasted", "source"),
+    [
+        ("https://huggingface.co/org/model", "org/model"),
+        ("hf.co/org/model/tree/main/?a=b", "org/model"),
+        ("https://huggingface.co/org/model/blob/v2/q4.gguf", "org/model/q4.gguf@v2"),
+    ],
+)
+def test_a_models_address_on_hugging_face_names_it(pasted: str, source: str) -> None:
+    assert actions.Import(source=pasted, name="base").source == source
+
+
+@on_asyncio
+async def test_a_taken_name_gets_advice_for_the_page() -> None:
+    client = recording_client()
+    client.import_model.side_effect = name_taken(SimpleNamespace(name="base", network_id="1"))
+    running = ActionRunner(lambda: nullcontext(client))
+    run = running.start(actions.Import(source="org/model", name="base"), {})
+    await asyncio.gather(*running._tasks.values())
+    assert run.error == "a model or a version has that name already: try again with another"
 
 
 def test_a_worse_or_missing_comparison_is_a_warning() -> None:
@@ -242,7 +266,8 @@ async def test_bad_input_gets_a_sentence_and_starts_nothing(tmp_path, monkeypatc
             ("invite", {"machines": 0}, 400, "check the machines"),
             ("invite", {"machines": 1, "dnsaddr": "a"}, 400, "check the dnsaddr"),
             ("accept", {"dataset": "d1", "without": [-1]}, 400, "check the without"),
-            ("found", {"name": "my lab"}, 400, "the name must be one word"),
+            ("found", {"name": "--public"}, 400, "begin the name with a letter"),
+            ("train", {"model": "lm", "name": "my lab"}, 400, "the name must be one word"),
             ("import", {"source": str(tmp_path), "name": "m"}, 400, "as Hugging Face does"),
             ("import", {"source": "a/b/../c.gguf", "name": "m"}, 400, "as Hugging Face does"),
             ("export", {"community": "../a", "release": 1}, 400, "must be one word"),

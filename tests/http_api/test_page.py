@@ -59,6 +59,26 @@ def test_a_page_that_waits_says_for_what(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.more
+def test_the_page_shows_the_download_that_decides_who_reads_prompts() -> None:
+    async def use() -> None:
+        async with opened() as (page, _):
+            held: asyncio.Queue[api.Route] = asyncio.Queue()
+            report = {"waiting": "loading lm onto this machine: 3 of 9 MiB"}
+            await api.expect(page.get_by_label("model")).to_have_value("lm")
+            await page.route("**/readers?*", lambda route: held.put(route))
+            await page.route("**/waits/*", lambda route: route.fulfill(json=report))
+            await page.reload()
+            await page.locator("#who-reads[data-waiting*='3 of 9 MiB']").wait_for()
+            await page.get_by_text("No prompt leaves this machine").wait_for()
+            await (await held.get()).fulfill(json={"local": True, "text": "It runs here."})
+            await api.expect(page.locator("#who-reads")).to_have_text("It runs here.")
+            await api.expect(page.locator("[data-waiting]")).to_have_count(0)
+            await page.unroute_all(behavior="ignoreErrors")
+
+    asyncio.run(use())
+
+
+@pytest.mark.more
 def test_a_stalled_reply_says_that_the_node_does_not_answer() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):

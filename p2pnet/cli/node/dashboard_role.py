@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import suppress
-from functools import partial
 
 from p2pnet.base.datadir import create_private
-from p2pnet.cli.node.rejoin import restart_as_member
+from p2pnet.cli.node.rejoin import Restarts
 from p2pnet.dashboard.launch import with_token
 from p2pnet.dashboard.server import TOKEN_FILE, URL_FILE, listen_on_loopback, serve
 from p2pnet.http_api.http_owner import token_of_process
@@ -24,14 +23,14 @@ class DashboardRole(HttpRole):
         super().__init__(node, "dashboard", listen_on_loopback(node.config.dashboard))
         self._data_dir = node.directory
         self._token = token_of_process("dashboard")
-        self._join = partial(restart_as_member, node)
+        self._node = Restarts(node)
         node.urls["controls"] = with_token(self.url, self._token)
         for name in (URL_FILE, TOKEN_FILE):
             node.cleanup.callback((node.directory / name).unlink, missing_ok=True)
 
     async def serve(self, listener: socket.socket) -> None:
         await serve(
-            self._data_dir, listener, self._token, asyncio.Event(), in_node=True, join=self._join
+            self._data_dir, listener, self._token, asyncio.Event(), in_node=True, node=self._node
         )
 
     def start(self) -> None:

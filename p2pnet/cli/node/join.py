@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from p2pnet.base.datadir import DataDirInUseError
-from p2pnet.base.units import format_size, parse_device, parse_hours, parse_rate, parse_size
+from p2pnet.base.units import parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli import still_working
 from p2pnet.cli.log import begin_log, log_options
 from p2pnet.cli.node import saved_flags
@@ -53,8 +54,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-MEMORY_BYTES_MIN = 64 << 10
-RATE_MIN = 1e6 / 8  # bytes per second
 _SIZE, _RATE = Parsed("size", parse_size), Parsed("rate", parse_rate)
 
 _DETAILS = """
@@ -71,7 +70,8 @@ from the last run are always tried too.
 The node remembers the flags that select its name, its swarm, whom it serves and its resource
 limits, but not --dedicated, --allow-sleep, --api, --dashboard or the output flags. `p2pnet config
 show` lists the values in effect. After `p2pnet community leave`, it starts only with a link or
-`--forget community`; otherwise `join` says so, and exits with 0.
+`--forget community`, or with --dashboard to take a link there; otherwise `join` says so, and exits
+with 0.
 
 Behind port forwarding or in a container, fix the ports and announce the public address:
 
@@ -97,8 +97,8 @@ address, or a public community's link; null in a private community, which needs 
 `new_network` is true if it started a new swarm. `service` and the URLs `api`, `dashboard` and
 `metrics` are null without their flags. `remembered` has the flags taken from the last run.
 `invitation` has public multiaddrs through which others can join. `community` is {"charter", "name"}
-for a member, with a null name until it has found the charter. A link that is pasted into the
-dashboard restarts the node, which is then `ready` again.
+for a member, with a null name until it has found the charter. Joining, leaving or changing a
+limit in the dashboard restarts the node, which is then `ready` again.
 """
 
 
@@ -316,17 +316,18 @@ def join(
     With a LINK, it works only for that community or swarm. Without it or bootstrap peers, it starts
     a private swarm, and prints its link. A later plain `p2pnet join` runs it as before.
     """
+    context, awaits_link = click.get_current_context(), False
     if saved_flags.has_left(data_dir):
         from p2pnet.cli.node.membership import finish_leaving
 
         how_to_return = finish_leaving(data_dir.absolute())
-        if not chooses_community(click.get_current_context()):
+        awaits_link = not chooses_community(context)
+        if awaits_link and context.get_parameter_source("dashboard") != ParameterSource.COMMANDLINE:
             # Not a failure, which systemd and launchd would answer with endless restarts.
             print_result({"event": "left"}, as_json, how_to_return)
             return
 
     share_heap()  # before the first thread
-    context = click.get_current_context()
     if not as_json and log_format != "json":
         context.with_resource(still_working.watching("starting the node"))
     with _gc_paused():
@@ -334,6 +335,7 @@ def join(
 
         from p2pnet.cli.node.join_flags import JoinFlags, is_authority
         from p2pnet.cli.node.join_output import JoinOutput
+        from p2pnet.cli.node.limits import limit_flags
         from p2pnet.cli.node.swarm_choice import choose_swarm
         from p2pnet.dht.wire import KAD_PROTOCOL
         from p2pnet.net.interfaces import wildcard_addrs
@@ -348,7 +350,18 @@ def join(
     disable_power_throttling()
     raise_open_files_limit()
     flags = JoinFlags(settings_of(context), last_run_of(context), bootstrap, community, data_dir)
-    config = NodeConfig(data_dir, memory_bytes=memory, api_origins=origins, **config_fields)
+    config = NodeConfig(
+        data_dir,
+        memory_bytes=memory,
+        up_bytes_per_s=math.inf if bandwidth_up is None else bandwidth_up,
+        down_bytes_per_s=math.inf if bandwidth_down is None else bandwidth_down,
+        limit_flags=limit_flags(settings_of(context)),
+        api_origins=origins,
+        **config_fields,
+    )
+    if awaits_link:
+        flags.await_link()
+        config = replace(config, service="", public=False)
     _check(config)
     peers = flags.read_peers()
     if flags.link is not None:
@@ -362,19 +375,17 @@ def join(
         config,
         listen=listen or wildcard_addrs(),
         bootstrap=peers.addrs,
-        bootstrap_sources=tuple(flags.durable_sources()),
+        bootstrap_sources=None if awaits_link else tuple(flags.durable_sources()),
         bootstrap_unread=bool(peers.remote),
         hivemind_swarms=peers.hivemind_swarms,
         community=flags.link,
-        up_bytes_per_s=_rate_limit("--bandwidth-up", bandwidth_up),
-        down_bytes_per_s=_rate_limit("--bandwidth-down", bandwidth_down),
         kad_protocol=kad_protocol or KAD_PROTOCOL,
         members=tuple(_member_list(path) for path in members if path not in authorities),
         authorities=authorities,
         credentials=tuple(map(read_credential, credentials)),
         tickets=lambda: _tickets(data_dir),
         # A neighbour that joined a member by discovery would be open to the community's strangers.
-        lan=not no_lan and flags.link is None,
+        lan=not (no_lan or awaits_link) and flags.link is None,
         maps_ports=not no_port_mapping,
         joins_lan=not flags.sources,
     )
@@ -422,11 +433,9 @@ def _gc_paused() -> Iterator[None]:
 
 def _check(config: NodeConfig) -> None:
     """Rejects combinations of flags that would only fail later."""
-    if config.memory_bytes and config.memory_bytes < MEMORY_BYTES_MIN:
-        raise UsageError(
-            f"no VNode fits into {format_size(config.memory_bytes)}: contribute more with "
-            "--memory, such as 4GiB, or 0 to host nothing"
-        )
+    from p2pnet.cli.node.limits import check_limits
+
+    check_limits(config)
     if config.announce or config.state_url or config.api_origins:
         from p2pnet.cli.node.flag_checks import check_combinations
 
@@ -483,19 +492,9 @@ async def _run(
                 break
             from p2pnet.cli.node.rejoin import prepare_restart
 
-            prepare_restart(following, flags)
-            config, stop, output = following, trio.Event(), new_output(following)
+            config = prepare_restart(config, following, flags)
+            stop, output = trio.Event(), new_output(config)
         nursery.cancel_scope.cancel()
-
-
-def _rate_limit(flag: str, bytes_per_s: float | None) -> float:
-    if bytes_per_s is None:
-        return math.inf
-    if bytes_per_s < RATE_MIN:
-        raise UsageError(
-            f"{flag}: a node needs at least 1Mbit; `p2pnet pause` stops it for a while"
-        )
-    return bytes_per_s
 
 
 def _member_list(path: str) -> Allowlist:

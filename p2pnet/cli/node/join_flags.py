@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from p2pnet.bootstrap.link import Link, SwarmLink, is_swarm_link, parse_link
 from p2pnet.cli.node import saved_flags
 from p2pnet.cli.node.config_file import DEFAULT, ENVIRONMENT, FLAG, REMEMBERED, Setting
 from p2pnet.errors import MalformedError, ResourceError, UsageError
+from p2pnet.node.node_config import LimitFlag
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ class JoinFlags:
         self._last_run = last_run
         self.link = link
         self._has_left = saved_flags.has_left(self._data_dir)
+        self._awaits_link = False
         self.swarm_link: SwarmLink | None = None
         saved: saved_flags.Flags = {}
         with suppress(ResourceError):  # `--forget all` replaces unreadable flags
@@ -113,6 +115,8 @@ class JoinFlags:
         Raises:
             UsageError: a source is invalid, or contains flags that would silently have no effect.
         """
+        if self._awaits_link:  # not even the default list, which would be another swarm
+            return self._peers
         if "bootstrap" in self.recalled:
             peers = sources.read_all(self.sources, "all")
         else:  # mistakes in newly typed sources are errors
@@ -165,23 +169,41 @@ class JoinFlags:
                 )
         try:
             self._write(service_id, self.link)
-            if self._has_left:  # otherwise `community leave` has only just written the file
-                saved_flags.forget_leaving(self._data_dir)
         except ResourceError as error:
             logger.warning("%s; the next `p2pnet join` needs this run's flags again", error)
 
     def remember_community(self, link: Link) -> None:
         """Stores the link of a community that is new, or now private; raises ResourceError."""
         self._write("", link)
-        self.link = link
+        self.link, self._awaits_link = link, False
 
     def replace_community(self, link: Link, name: str) -> None:
         """Changes the settings for a restart as a member, which then calls `remember`."""
         self._former_community = self.link.community_id if self.link else ""
         self.link, self.recalled, self._clone_list = link, {}, None
-        self.swarm_link = None
+        self.swarm_link, self._awaits_link = None, False
         self._settings["bootstrap"] = Setting("bootstrap", (), DEFAULT)
         self._settings["name"] = Setting("name", name, FLAG)
+
+    def await_link(self) -> None:
+        """Changes the settings for a node that has left its community, and runs only for its page.
+
+        It is alone, and stays off at the next plain `join`, unless it joins or founds a community.
+        """
+        self.link, self.swarm_link, self.sources, self._clone_list = None, None, [], None
+        self._has_left = self._awaits_link = True
+        self.is_public = False
+        for key in ("bootstrap", "service", "public"):
+            self._settings[key] = Setting(key, (), DEFAULT)
+        self.recalled = {}
+
+    def replace_limits(self, limits: Iterable[LimitFlag]) -> None:
+        """Changes the settings for a restart with these limits."""
+        self.recalled = {}
+        for limit in limits:
+            if not limit.fixed_by:
+                source = FLAG if limit.text else DEFAULT
+                self._settings[limit.key] = Setting(limit.key, limit.text, source)
 
     def _write(self, service_id: str, link: Link | None) -> None:
         flags = {
@@ -192,7 +214,13 @@ class JoinFlags:
         # wherever it came from, so that an edited file cannot open a member to anybody's networks
         flags["community"] = link and str(link)
         flags["public"] = self.is_public and link is None  # also if bare addresses implied it
+        stays_left = self._awaits_link and link is None
+        if stays_left:  # `join` says how to return
+            flags["community"] = saved_flags.read(self._data_dir).get("community")
         saved_flags.write(self._data_dir, {key: value for key, value in flags.items() if value})
+        if self._has_left and not stays_left:  # else `community leave` has just written the file
+            saved_flags.forget_leaving(self._data_dir)
+            self._has_left = False
 
     def _durable(self, setting: Setting, service_id: str) -> object:
         """Returns the value in a form that does not depend on the working directory."""

@@ -38,6 +38,10 @@ Result = dict[str, Any]
 
 PROGRESS_LISTENER: ContextVar[Callable[[str, float], None]] = ContextVar("progress listener")
 _HUB_MODEL = re.compile(r"\w[\w.-]*/\w[\w.-]*((/\w[\w.-]*)+\.gguf)?(@\w[\w.-]*)?", re.ASCII)
+_HUB_PAGE = re.compile(
+    r"(https://)?(huggingface|hf)\.co/(?P<model>[^/?#]+/[^/?#]+)"
+    r"(/(tree|blob|resolve)/(?P<revision>[^/?#]+)(?P<file>/[^?#]+\.gguf)?)?/?([?#].*)?"
+)
 
 
 class Action(BaseModel):
@@ -107,9 +111,16 @@ class Found(Action):
 
     signs = True
     uses_default_charter = False
-    name: Name
+    name: Annotated[str, Field(min_length=1, max_length=200)]
     by: Text = ""
     private: bool = True
+
+    @field_validator("name")
+    @classmethod
+    def _is_no_flag(cls, name: str) -> str:
+        if not name[0].isalnum():
+            raise ValueError("begin the name with a letter or a digit, as in Chess Club")
+        return name
 
     def command(self) -> list[str]:
         public = [] if self.private else ["--public"]
@@ -131,6 +142,9 @@ class Import(Action):
     @field_validator("source")
     @classmethod
     def _on_hub(cls, source: str) -> str:
+        if page := _HUB_PAGE.fullmatch(source):
+            revision = "" if page["revision"] in (None, "main") else f"@{page['revision']}"
+            source = f"{page['model']}{page['file'] or ''}{revision}"
         if not _HUB_MODEL.fullmatch(source):
             raise ValueError(
                 "name the model as Hugging Face does, such as HuggingFaceTB/SmolLM2-360M-Instruct"

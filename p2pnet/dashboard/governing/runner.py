@@ -14,6 +14,7 @@ from typing import Any
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base import waits
 from p2pnet.base.driver import loop_time
+from p2pnet.client.submission import NameTakenError
 from p2pnet.dashboard.governing.actions import PROGRESS_LISTENER, Action, Result
 from p2pnet.errors import P2PNetError, UsageError
 
@@ -122,6 +123,8 @@ class ActionRunner:
         except asyncio.CancelledError:
             run.error = "it was interrupted"
             raise
+        except NameTakenError:  # its advice is for a terminal
+            run.error = "a model or a version has that name already: try again with another"
         except P2PNetError as error:
             run.error = str(error)
         except Exception:

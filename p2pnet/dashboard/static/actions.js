@@ -80,6 +80,7 @@ function showDialog({title, hasRoutineNotes}) {
   $("action-status").className = "";
   $("action-notes").open = !hasRoutineNotes;
   drawComparison(null);
+  setCommand("");
   if (!$("action").open) $("action").showModal();
   $("action-title").focus();
 }

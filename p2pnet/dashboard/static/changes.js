@@ -13,9 +13,13 @@ let stream = null, unanswered, queued, silence;
 
 export let connected = null;  // until the first attempt has ended
 export let refused = false;
+export let connections = 0;  // how often the view model has begun anew
 
 function apply({parts = {}, isWhole = false, isConnected, isRefused = false}) {
-  if (isWhole) Object.keys(view).forEach(name => delete view[name]);
+  if (isWhole) {
+    Object.keys(view).forEach(name => delete view[name]);
+    connections++;
+  }
   Object.assign(view, parts);
   connected = isConnected;
   refused = isRefused;

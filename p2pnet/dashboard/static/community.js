@@ -18,8 +18,8 @@ const count = number => number.toLocaleString();
 
 export function drawCommunity() {
   const {community} = view;
-  document.title = community ? `${community.name} · p2pnet` : "p2pnet";
-  setText($("title"), community?.name ?? "p2pnet");
+  document.title = community?.found ? `${community.name} · p2pnet` : "p2pnet";
+  setText($("title"), community?.found ? community.name : "p2pnet");
   for (const element of document.querySelectorAll(".of-community")) element.hidden = !community?.found;
   $("about").hidden = !!community || $("swarm-tab").hidden;
   setText($("community-about"), community?.found ? about(community) : "");

@@ -7,8 +7,9 @@ import {drawCommunity} from "./community.js";
 import {drawMachine} from "./machine.js";
 import {drawNetworks} from "./networks.js";
 import {readAsOwner} from "./owner.js";
+import {drawSettings} from "./settings.js";
 import {drawTabs} from "./tabs.js";
-import {drawWelcome, isJoining} from "./welcome.js";
+import {drawWelcome, isRestarting} from "./welcome.js";
 
 // Members and events
 
@@ -109,6 +110,7 @@ function draw() {
   drawCommunity();
   drawActions();
   drawMachine();
+  drawSettings();
   if ($("swarm-tab").hidden) return;
   drawMembers();
   drawEvents();
@@ -124,13 +126,19 @@ function drawSoon() {
 }
 
 function drawLive() {
-  const live = connected && !view.trouble;  // trouble: `p2pnet dashboard` serves the page, but the node is down
+  const live = connected && !view.trouble && !isRestarting();  // trouble: `p2pnet dashboard` serves the page, but the node is down
   document.body.classList.toggle("stale", !live);
   $("live").className = live ? "on" : "";
   $("refused").hidden = !refused;
-  setText($("live"), live ? "Live" : refused ? "Not connected" : isJoining() || connected === null ? "Connecting…" : "The node does not answer: showing its last known state");
+  setText($("live"), live ? "Live" : refused ? "Not connected" : isRestarting() ? "Restarting…" : connected === null ? "Connecting…" : "The node does not answer: showing its last known state");
 }
 
+// The first click may put another button under the pointer.
+addEventListener("click", event => {
+  if (event.detail < 2 || !event.target.closest("button")) return;
+  event.preventDefault();
+  event.stopPropagation();
+}, {capture: true});
 $("routine").onchange = draw;
 addEventListener("redraw", drawSoon);
 addEventListener("resize", drawSoon);

@@ -31,7 +31,7 @@ export const FORMS = {
     title: "Found a community",
     about: "You become its governor, who decides what is trained and released. This machine keeps its model and data.",
     fields: [
-      {name: "name", label: "Name of the community", isRequired: true, hint: "One word, such as atlas. Its model gets this name too."},
+      {name: "name", label: "Name of the community", isRequired: true, hint: "Its model gets this name too."},
       {name: "by", label: "Your name, which members see"},
       {name: "private", label: "Only for people whom I invite", isCheckbox: true,
         hint: "Otherwise anybody who reaches it can join, read its training mix and use its model. A private community can never become public."},

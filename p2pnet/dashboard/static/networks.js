@@ -158,10 +158,10 @@ function drawGraph(box, network, graph) {
     });
   });
 
-  let buttons = box.querySelector(".buttons");
+  let buttons = box.querySelector(".vnodes");
   if (!buttons) {
     buttons = document.createElement("div");
-    buttons.className = "buttons";
+    buttons.className = "vnodes";
     buttons.onkeydown = move;
     box.append(buttons);
   }

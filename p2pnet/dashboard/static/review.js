@@ -18,12 +18,13 @@ export function datasetText(id) {
   return dataset ? `${offerText(dataset)} (${fileText({id, ...dataset})})` : `the dataset ${id}`;
 }
 
-let contributions = null, problem = "";
+let contributions = null, rejections = [], problem = "";
 
 const refreshOnChange = keepCurrent(async () => {
   try {
     contributions = await readAsOwner("contributions");
     problem = "";
+    if (owner) rejections = await readAsOwner("rejections").catch(() => rejections);
   } catch (error) {
     problem = `This cannot be read now: ${reason(error)}.`;
   }
@@ -71,8 +72,9 @@ function rowOf(id, dataset, weight = 1, moreButtons = []) {
 
 export function drawData() {
   const {mix} = view.community, isLoaded = part("community", "data");
-  refreshOnChange(mix);
-  setRows($("waiting"), waiting().map(row => rowOf(row.id, row)));
+  refreshOnChange(mix, !!owner);
+  setRows($("waiting"), [...waiting().map(row => rowOf(row.id, row)), ...rejections.map(({dataset_id, name, text}) =>
+    ({key: dataset_id, name, badges: ["rejected"], details: [text], buttons: []}))]);
   setText($("waiting-note"), problem || (!contributions ? "Asking peers…" : waiting().length ? "" : "Nothing is waiting."));
   setRows($("data"), (isLoaded ? mix : []).map(([id, weight]) => rowOf(id, datasetOf(id), weight, [
     isGovernor() && {label: "Remove", onclick: () => openAction("remove", datasetOf(id) ? offerText(datasetOf(id)) : id, {dataset: id})},
@@ -120,6 +122,7 @@ async function offerDecision() {
     canDecide ? {label: "Reject", onclick: decide("reject", {dataset: row.id})} : !kept && {label: "Remove", onclick: decide("remove", {dataset: row.id})},
     kept && {label, style: "primary", onclick: decide("accept", values)},
   ]);
+  setCode($("review-command"), "");
   const command = await commandOf("accept", values).catch(() => "");  // pressing a button says why
   if (review.values == values) setCode($("review-command"), command);
 }

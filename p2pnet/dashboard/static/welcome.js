@@ -2,13 +2,15 @@
 
 import {$, me, part, reason, redraw, sentence, setButtons, setText, view} from "./common.js";
 import {openAction} from "./actions.js";
+import {connections} from "./changes.js";
 import {valuesIn} from "./fields.js";
 import {owner, readAsOwner} from "./owner.js";
 
 const RESTART_MS = 180_000;
-let restart = null;  // while the node restarts as a member: {before, timer}
+let restart = null;  // while the node restarts: {before, connections, timer, isJoining}
 
-export const isJoining = () => !!restart;
+export const isRestarting = () => !!restart;
+const isJoining = () => !!restart?.isJoining;
 
 export const whyRefused = () => view.community?.refused || part("community", "state")?.refused;
 
@@ -16,7 +18,7 @@ export const whyRefused = () => view.community?.refused || part("community", "st
 export const isWelcome = () => !!owner && (isJoining() || !!view.no_community || view.community?.found === false || !!whyRefused());
 
 export function drawWelcome() {
-  if (restart && view.community && view.community != restart.before) endJoining("");
+  if (restart && view.members && hasRestarted()) endRestart("");
   if (!$("welcome").hidden && !isWelcome()) scrollTo(0, 0);  // the next step appears at the top
   $("welcome").hidden = !isWelcome();
   $("welcome-found").hidden = !!view.community || isJoining();
@@ -29,7 +31,16 @@ export function drawWelcome() {
   ]);
 }
 
-function endJoining(problem) {
+/** A node that joins must also have its community. */
+const hasRestarted = () => isJoining() ? view.community && view.community != restart.before : connections != restart.connections;
+
+export function expectRestart({isJoining = false} = {}) {
+  const timer = setTimeout(endRestart, RESTART_MS, "The node has not come back: its terminal says why.");
+  restart = {before: view.community, connections, timer, isJoining};
+  redraw();
+}
+
+function endRestart(problem) {
   clearTimeout(restart?.timer);
   restart = null;
   setText($("join-error"), problem);
@@ -39,14 +50,12 @@ function endJoining(problem) {
 $("join-form").onsubmit = async event => {
   event.preventDefault();
   if (restart) return;
-  const timer = setTimeout(endJoining, RESTART_MS, "The node has not come back: its terminal says why.");
-  restart = {before: view.community, timer};
   setText($("join-error"), "");
-  redraw();
+  expectRestart({isJoining: true});
   try {
     await readAsOwner("governing/join", {method: "POST", body: JSON.stringify(valuesIn($("join-form"), {}))});
     $("join-form").elements.link.value = "";  // an invitation is a secret
   } catch (error) {
-    endJoining(sentence(reason(error)));
+    endRestart(sentence(reason(error)));
   }
 };

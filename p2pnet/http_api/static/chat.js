@@ -112,7 +112,8 @@ async function answer(conversation, at, content) {
     if (!text || (isRetry && !isComplete)) return conversation == current && open(current);
     messages.push({...reply, content: text, isCutOff, from: reply.from + dropped});
     if (at == earlier.length) unanswered(conversation).text = null;
-    if (!isRetry) new Draft(conversation.id, at).text = null;
+    const edited = new Draft(conversation.id, at);
+    if (edited.text?.trim() == content) edited.text = null;
     // Only the model's own last reply is ever replaced, and only by a whole one.
     const isSafe = at == earlier.length || (at + 2 == earlier.length && isComplete && !earlier[at + 1].isSaved);
     if (isSafe && conversation.messages == earlier) keepReply(conversation, messages, view);

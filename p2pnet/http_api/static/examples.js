@@ -27,7 +27,7 @@ async function loadExamples() {
     await loadSaved();
     contribution = await askAsOwner("GET", "contribution");
     drawExamples();
-    setStatus($("outcome"), contributionText(contribution.last));
+    setStatus($("outcome"), [contributionText(contribution.last), ...contribution.rejected].join(" ").trim());
   } catch (error) {
     setStatus($("outcome"), `You cannot contribute now: ${error.message}.`, true);
   }
@@ -41,7 +41,9 @@ async function loadSaved() {
   $("folder").textContent = examples.length ? "They stay on your machine until you contribute."
     : "There are none yet. Choose Keep, Edit or Compare below a reply.";
   shownExamples = examples.reverse();
-  deleted = deleted.filter(({id}) => !examples.some(each => each.id == id));
+  // Undo would replace an example that has since been saved for the same prompt.
+  const isRival = (one, other) => !one.chosen == !other.chosen && JSON.stringify(one.prompt) == JSON.stringify(other.prompt);
+  deleted = deleted.filter(gone => !examples.some(each => isRival(each, gone)));
   showWaiting(suggestions.length);
   drawExamples();
 }

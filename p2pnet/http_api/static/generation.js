@@ -1,12 +1,10 @@
 // Requests replies, one at a time in each conversation.
 
 import {NO_ANSWER, ask, request} from "./access.js";
-import {$, randomId} from "./common.js";
+import {$} from "./common.js";
 import {checkTold, readers} from "./models.js";
-import {keepScrolledDown} from "./rendering.js";
+import {Wait} from "./waits.js";
 
-const WAIT_POLL_MS = 2000, STALLED_MS = 10_000;
-const UNANSWERED_POLLS_MAX = 5;
 const RUNNING_MAX = 3;  // each takes one of the six connections that a browser allows a site
 
 /** The `Generation` that is under way in each conversation. The document gets a "running" event when this changes. */
@@ -28,7 +26,7 @@ export class Generation {
     this.#conversation = conversation;
     this.view = view;
     this.signal = this.#controller.signal;
-    this.#wait = new Wait(view.node);
+    this.#wait = new Wait(view.node, "waiting for the model to load, or to read the conversation");
     running.set(conversation, this);
     document.dispatchEvent(new Event("running"));
   }
@@ -76,45 +74,5 @@ async function* chunksOf(reply) {
       const data = event.match(/^data: ([^]*)/m)?.[1];  // keep-alives have none
       if (data && data != "[DONE]") yield JSON.parse(data);
     }
-  }
-}
-
-/** Shows in `node` what a request waits for, until `stop` is called. The request must carry `id`. */
-class Wait {
-  id = randomId();
-  #why = "waiting for the model to load, or to read the conversation";
-  #since = Date.now();
-  #hasBegun = false;
-  #unanswered = 0;
-  #timer = setInterval(() => this.#poll(), WAIT_POLL_MS);
-
-  constructor(node) {
-    this.node = node;
-  }
-
-  /** A token has come. Nothing more is shown, unless the reply stalls. */
-  restart() {
-    this.#why = "waiting for the rest of the reply";
-    this.#since = Date.now();
-    this.#hasBegun = true;
-    this.#unanswered = 0;
-    delete this.node.dataset.waiting;
-  }
-
-  stop() {
-    clearInterval(this.#timer);
-    delete this.node.dataset.waiting;
-  }
-
-  async #poll() {
-    const waitedMs = Date.now() - this.#since;
-    if (this.#hasBegun && waitedMs < STALLED_MS) return;
-    const why = this.#unanswered > UNANSWERED_POLLS_MAX ? NO_ANSWER : this.#why;
-    keepScrolledDown(() => { this.node.dataset.waiting = `${why[0].toUpperCase()}${why.slice(1)} (${Math.round(waitedMs / 1000)} s)`; });
-    this.#unanswered++;
-    const report = await ask("GET", `waits/${this.id}`, undefined, {signal: AbortSignal.timeout(WAIT_POLL_MS)}).catch(() => null);
-    if (report) this.#unanswered = 0;
-    // After the first token, the last report may be of a wait that is long over.
-    if (report?.waiting && !this.#hasBegun) this.#why = report.waiting;
   }
 }

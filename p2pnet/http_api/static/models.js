@@ -2,8 +2,9 @@
 
 import {ask, askAsOwner, isElsewhere, isGuest} from "./access.js";
 import {$, element, saveSetting, sentence, setting} from "./common.js";
+import {Wait} from "./waits.js";
 
-const AWAITED_POLL_MS = 10_000;
+const AWAITED_POLL_MS = 10_000, SLOW_CHECK_MS = 1000;
 const KINDS = {
   community: {label: "Your community's model", about: "Your community's current release."},
   imported: {label: "Imported, before any training here", about: "An imported model, without any training here."},
@@ -14,7 +15,7 @@ const KINDS = {
 
 /** Who sees prompts, as the page says: {local, only_local, text}; null outside a community. */
 export let readers;
-let readersAsked = 0, awaitedPoll, choosing;
+let readersAsked = 0, awaitedPoll, choosing, loading;
 let models = [], listing;
 let release;  // the community's when the page last looked: "" if it had none, and null if the page never has
 
@@ -115,8 +116,14 @@ async function checkReaders(signal, wait) {
 function refreshReaders() {
   if (isGuest || !$("model").value) return;
   readers = undefined;
-  $("who-reads").textContent = "Checking who would see your prompts…";
-  checkReaders().catch(() => {});  // the request for a reply will say why
+  $("who-reads").textContent = "No prompt leaves this machine before this line says who would see it.";
+  loading?.stop();
+  const wait = loading = new Wait($("who-reads"), "waiting for the model");
+  const slow = setTimeout(() => { $("privacy").hidden = false; }, SLOW_CHECK_MS);  // outside a community it stays hidden
+  checkReaders(undefined, wait).catch(() => {}).finally(() => {  // the request for a reply will say why
+    clearTimeout(slow);
+    wait.stop();
+  });
 }
 
 /** Throws if others would see a prompt, and the page had not yet said who does. */

@@ -90,7 +90,7 @@ async def last_contribution(session: Session, owner: KeyPair) -> dict[str, Any] 
     mix = (await with_withdrawals(session, community)).mix if community else {}
     others = (held.keys() - {dataset.dataset_id}) & mix.keys()
     originals = {original_of(held[name][0], statuses).dataset_id for name in others}
-    row = await row_of(session, dataset, holders)
+    row = await row_of(session, dataset, holders) | {"created_at_ms": dataset.about.created_at_ms}
     return row | {"examples": ids, "excerpt_in_mix": dataset.dataset_id in originals}
 
 

@@ -1,4 +1,4 @@
-"""A pasted link restarts a node apart from its former swarm, or leaves it running and says why."""
+"""A pasted link or a new limit restarts a node, or leaves it running and says why."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import trio
 from memory_wire import keypair_of
 
 from p2pnet.bootstrap.link import Link
-from p2pnet.cli.node.rejoin import restart_as_member
+from p2pnet.cli.node.rejoin import Restarts, restart_as_member
 from p2pnet.errors import UsageError
 from p2pnet.net import identity
-from p2pnet.node.node_config import NodeConfig
+from p2pnet.node.node_config import LimitFlag, NodeConfig
 
 OLD, NEW = (f"/ip4/127.0.0.1/tcp/1/p2p/{keypair_of(name).peer_id}" for name in "ab")  # not dialled
 SECRET = "5" * 32
@@ -69,3 +69,25 @@ def test_a_node_that_cannot_join_keeps_running(tmp_path: Path) -> None:
         with pytest.raises(UsageError, match=words):
             restart_as_member(node, pasted, "")
         assert not node.stop.is_set()
+
+
+def test_limits_are_checked_as_flags_are(tmp_path: Path) -> None:
+    flags = [LimitFlag(key, "") for key in ("memory", "cpus", "bandwidth-up")]
+    flags += [LimitFlag("disk", "1GiB"), LimitFlag("hours", "01:00-02:00", "config.toml")]
+    node = running(tmp_path, disk_bytes=1 << 30, limit_flags=tuple(flags))
+    for texts, words in (
+        ({"memory": "4"}, "no VNode fits into 4 B"),
+        ({"memory": "much"}, "--memory: 'much' is not a size"),
+        ({"cpus": "nan"}, "--cpus: "),
+        ({"bandwidth-up": "1kbit"}, "at least 1Mbit"),
+        ({"hours": ""}, "is set in config.toml"),
+        ({"public": "yes"}, "no such limit"),
+    ):
+        with pytest.raises(UsageError, match=words):
+            Restarts(node).change_limits(texts)
+    assert not Restarts(node).change_limits({"disk": "1GiB", "hours": "01:00-02:00"})
+    assert not node.stop.is_set()
+    assert Restarts(node).change_limits({"memory": "2GiB", "cpus": "1.5", "disk": ""})
+    config = node.next_config
+    assert (config.memory_bytes, config.cpus, config.disk_bytes) == (2 << 30, 1.5, 64 << 30)
+    assert (config.bootstrap, config.dashboard) == ((OLD,), "127.0.0.1:8123")

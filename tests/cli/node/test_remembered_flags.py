@@ -283,6 +283,12 @@ def test_after_leaving_only_the_command_line_starts_the_node(
         last, printed = join(*others)
         assert last is before, "no node has started"
         assert f"To return:\n    p2pnet join {LINK}\n" in printed
+    for _ in range(2):  # for its page, it runs alone
+        alone, _ = join("--dashboard")
+        assert (alone.community, alone.bootstrap, alone.lan) == (None, (), False)
+        before, printed = join()
+        assert before is alone, "no node has started"
+        assert f"To return:\n    p2pnet join {LINK}\n" in printed
     config.unlink()
     (tmp_path / "blobs").mkdir()  # as a starting node does
     for started in (join(*map(str, flags))[0], join()[0]):

@@ -1,4 +1,4 @@
-"""A volunteer's dashboard in a real browser: it follows the community, and pauses the machine."""
+"""A volunteer's dashboard in a real browser: it follows the community, and controls the machine."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import re
 from pathlib import Path
 
 import pytest
-from browser import browsers, open_page
+from browser import browsers, check_accessibility, open_page
 from digits import DIGITS
 from swarm import Swarm
+
+from p2pnet.cli.node import saved_flags
 
 MARKUP = "<img src=x onerror=alert(1)>"
 
@@ -81,3 +83,74 @@ def test_a_volunteer_sees_the_community_and_pauses(tmp_path: Path) -> None:
         expect(section("Who trained it")).to_contain_text("This may be out of date")
         expect(section("Who trained it")).to_contain_text("attic")
         expect(section("Releases")).to_contain_text(release["name"])
+
+
+@pytest.mark.more
+def test_a_volunteer_learns_of_a_rejection_changes_limits_and_leaves(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm, open_page() as page:
+        expect, dialog = browsers.expect, page.locator("#settings")
+        title = page.get_by_role("heading", level=1)
+
+        def press(name: str) -> None:
+            page.get_by_role("button", name=name, exact=True).click()
+
+        def set_traffic(text: str) -> None:
+            press("Change limits")
+            dialog.get_by_label("Traffic per month").fill(text)
+            press("Save")
+
+        founder = swarm.join()
+        founder.client.create_community("club", by="ann")
+        link = founder.client.invite(machines=1)["link"]
+        volunteer = swarm.join(link, "--memory", "0", "--dashboard", "127.0.0.1:0")
+        page.goto(swarm.cli("dashboard", "--no-browser", "--json", node=volunteer).json["controls"])
+        expect(title).to_have_text("club")
+
+        token = page.evaluate("localStorage.getItem('token')")
+        chat, owner = f"{volunteer.ready['dashboard']}/chat", {"X-Owner-Token": token}
+        example = {"prompt": [{"role": "user", "content": "When?"}], "reply": "Mondays"}
+        saved = page.request.post(f"{chat}/examples", data=example, headers=owner).json()
+        reviewed = {"reviewed": [saved["id"]]}
+        sent = page.request.post(f"{chat}/contribution", data=reviewed, headers=owner).json()
+        founder.client.drop_data(sent["dataset_id"])
+        told = f"The governor ann rejected your contribution {sent['name']}"
+        expect(page.get_by_role("region", name="Data to review")).to_contain_text(told)
+        assert told in page.request.get(f"{chat}/contribution", headers=owner).json()["rejected"][0]
+        assert told in swarm.cli("data", "list", node=volunteer).err
+        assert told not in swarm.cli("data", "list", node=founder).err
+
+        set_traffic("much")
+        expect(dialog).to_contain_text("'much' is not a size")
+        check_accessibility(page)
+        press("Cancel")
+        set_traffic("3GiB")
+        expect(page.get_by_role("region", name="This machine")).to_contain_text("of 3.0 GiB")
+        expect(title).to_have_text("club")
+        assert saved_flags.read(volunteer.data_dir)["monthly-traffic"] == "3GiB"
+
+        press("Leave the community")
+        press("Leave")
+        expect(page.get_by_role("button", name="Found a community")).to_be_visible()
+        assert saved_flags.has_left(volunteer.data_dir)
+
+        # A link that admits nobody gives the terminal's reason, and a way back.
+        revoked = founder.client.invite(machines=1)
+        for invitation in founder.client.invitations():
+            founder.client.revoke_invitation(invitation["id"])
+        page.get_by_label("Paste the link or invitation").fill(revoked["link"])
+        press("Join")
+        expect(page.get_by_role("banner")).to_contain_text("was revoked")
+        press("Leave the community")
+        press("Leave")
+
+        # A founder keeps the new community through a restart.
+        press("Found a community")
+        page.locator("#action input[name=name]").fill("Chess Club")
+        page.locator("#action button[type=submit]").click()
+        press("Done")
+        set_traffic("5GiB")
+        expect(page.get_by_role("region", name="This machine")).to_contain_text("of 5.0 GiB")
+        expect(title).to_have_text("Chess Club")
+        assert not saved_flags.has_left(volunteer.data_dir)
+        press("Leave the community")
+        expect(dialog).to_contain_text("You are the only governor of Chess Club")
