@@ -192,6 +192,10 @@ def test_bad_examples_are_refused(tmp_path: Path) -> None:
                 ({"prompt": [], "reply": "a"}, "needs a question"),
                 ({"prompt": HI, "reply": " "}, "reply is empty"),
                 ({"prompt": HI, "reply": "a", "rejected": "a"}, "are the same"),
+                (
+                    {"prompt": HI, "reply": "a", "revisions": [{"before": ["a"], "after": []}]},
+                    "number of turns",
+                ),
             ):
                 async with http.post("/examples", json=body) as reply:
                     assert (reply.status, why in await reply.text()) == (400, True)

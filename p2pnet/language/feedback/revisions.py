@@ -7,25 +7,22 @@ a chat would stay in the examples of later replies, and be contributed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import takewhile
-from typing import Self
-
-from pydantic import BaseModel, model_validator
 
 REVISIONS_MAX = 1000  # in one request
 
 
-class Revision(BaseModel):
+@dataclass(frozen=True, slots=True)
+class Revision:
     """The texts of a conversation's questions and replies, before and after an edit."""
 
     before: list[str]
     after: list[str]
 
-    @model_validator(mode="after")
-    def _has_equal_lengths(self) -> Self:
+    def __post_init__(self) -> None:
         if len(self.before) != len(self.after):
             raise ValueError("a revision must keep the number of turns")
-        return self
 
     def shared_turns(self, texts: Sequence[str]) -> int:
         """How many turns a conversation shares with this one. A question alone does not count."""
