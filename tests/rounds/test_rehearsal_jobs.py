@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -170,6 +171,7 @@ async def test_a_run_that_0_5_0_began_resumes_with_its_recipe(tmp_path: Path) ->
         await asyncio.gather(run, return_exceptions=True)
         file = ResumeFile(adapter._network)
         file._path.write_text(json.dumps({key: file.read()[key] for key in ("what", "after_step")}))
+        adapter._network._graph = replace(await adapter.graph(), training_version=4)  # its label
         await adapter.fine_tune(data, lr=0.01)
         assert (await adapter.status()).committed_step == 10
 
