@@ -8,7 +8,7 @@ know and which others are missing.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import ask_each, call_each
@@ -18,7 +18,7 @@ from p2pnet.log.replication.quorum import majority
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.log.stored_networks import logged_status
 from p2pnet.records.keyspace import by_distance, name_key, network_key
-from p2pnet.v1 import log_pb2, orchestrator_pb2
+from p2pnet.v1 import log_pb2, orchestrator_pb2, records_pb2
 
 QUERIED_MAX = 256  # the maximum number of members that one query asks
 NEAREST = 8  # the members closest to a network's name or id replicate its log
@@ -36,6 +36,13 @@ class ReplicatedLog:
     sources: tuple[str, ...]
     away: tuple[str, ...]  # the replicas that are offline
     is_paused: bool = False  # no online member hosts or orchestrates at present
+    is_closed: bool = False
+    details: log_pb2.LogDetails = field(default_factory=log_pb2.LogDetails)  # see `find_logs`
+
+    @property
+    def manifest(self) -> records_pb2.Manifest:
+        """That of its `details`; empty without them. It is only as reliable as the replica."""
+        return records_pb2.Manifest.FromString(self.details.manifest.payload)
 
     @property
     def waits_for(self) -> tuple[str, ...]:
@@ -55,12 +62,13 @@ class ReplicatedLog:
 
 
 async def find_logs(
-    connection: Connection, name: str = "", *, closed: bool = False
+    connection: Connection, name: str = "", *, closed: bool = False, details: bool = False
 ) -> dict[str, ReplicatedLog]:
     """Returns the logs that members replicate, by network id, optionally for one name or id.
 
     With `closed`, those of cancelled networks instead. Only the peers are asked that the policy
-    relies on.
+    relies on. The `details` save reading the logs; they are empty unless the policy has trusted
+    nodes to rely on.
     """
     members = await connection.live_member_records()
     alive = {record.peer_id for record in members}
@@ -76,7 +84,7 @@ async def find_logs(
         asked = dict.fromkeys(near)
 
     timeout_s = NEAREST_TIMEOUT_S if name else SURVEY_TIMEOUT_S
-    request = log_pb2.ListLogsRequest(name=name)
+    request = log_pb2.ListLogsRequest(name=name, wants_details=details and bool(policy.trusted))
     replies = await call_each(connection, [*asked][:QUERIED_MAX], request, timeout_s)
     summaries: dict[str, list[tuple[log_pb2.LogSummary, str]]] = {}
     for source, reply in replies.items():
@@ -90,7 +98,14 @@ async def find_logs(
             away = tuple(replica for replica in most.log_replicas if replica not in alive)
             sources = tuple(source for _, source in rows)
             found[network_id] = ReplicatedLog(
-                network_id, most.name, tuple(most.log_replicas), sources, away, is_paused
+                network_id,
+                most.name,
+                tuple(most.log_replicas),
+                sources,
+                away,
+                is_paused,
+                closed,
+                most.details,
             )
     return found
 

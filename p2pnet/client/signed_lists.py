@@ -9,6 +9,7 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.tasks import all_of, call_each
@@ -19,7 +20,7 @@ from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
-from p2pnet.records.proposals import board_id, id_of
+from p2pnet.records.proposals import board_id, id_of, version_id
 from p2pnet.records.release_numbers import numbered, select
 from p2pnet.records.service import Service
 from p2pnet.v1 import control_pb2, records_pb2
@@ -29,6 +30,8 @@ _HISTORY_MAX = 10_000
 LISTS_ASKED_MAX = 64
 LIST_BANS_TIMEOUT_S = 10.0
 KEYS_MAX = 16  # the most keys that a node looks up in one request
+
+_histories: WeakKeyDictionary[Connection, list[Service]] = WeakKeyDictionary()  # the last one read
 
 
 async def find(connection: Connection, charter_id: str) -> ListStore:
@@ -45,7 +48,10 @@ async def find_all(connection: Connection, lists: ListStore, last: Service) -> l
     """Returns all versions of a charter that peers still have, newest first.
 
     The local node sends those that it has in bulk. It looks each other one up, and then keeps it.
+    A connection reads and verifies each version only once, since a command needs them often.
     """
+    for version in reversed(_histories.get(connection, ())):
+        lists.add_at(version_id(version.payload), version)
     known = lists.history(last)
     for _ in range(_HISTORY_MAX):
         first = known[-1].charter
@@ -60,7 +66,8 @@ async def find_all(connection: Connection, lists: ListStore, last: Service) -> l
             break
         known += earlier
         report_progress()
-    return known
+    _histories[connection] = known
+    return list(known)
 
 
 async def released(

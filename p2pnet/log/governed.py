@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from p2pnet.base import keys
-from p2pnet.base.keys import KeyPair
+from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.records.access import ANYONE
 from p2pnet.records.charter import access_of
@@ -52,6 +52,12 @@ def governed(signed: common_pb2.Signed | None) -> Delegation | None:
         MalformedError, ForgedError: the lists do not form a chain, or do not match the terms.
     """
     return None if signed is None else _governed(signed.payload)
+
+
+def newest_digest(signed: common_pb2.Signed | None) -> bytes:
+    """The SHA-256 of `governed(signed).newest`, for terms that are verified already; or b""."""
+    lists = () if signed is None else AccessTerms.FromString(signed.payload).charter
+    return sha256(parse_signed(lists[-1]).payload) if lists else b""
 
 
 @lru_cache(maxsize=64)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from p2pnet.graph.catalogue.components import ADAPTER
 from p2pnet.log.frozen import is_community_release
+from p2pnet.log.governed import newest_digest
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
 from p2pnet.records.charter import is_release
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.policy import Policy
-from p2pnet.v1 import common_pb2, orchestrator_pb2, records_pb2
+from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2
 
 STORED = "stored"  # the state in a status
 # In a graph's canonical JSON, which is slow to parse.
@@ -48,19 +49,32 @@ def _is_used_adapter(history: History) -> bool:
     return (history.job is not None or bool(manifest.predecessors)) and has_adapters(genesis.graph)
 
 
+def _is_training(history: History) -> bool:
+    return (history.job is not None and history.job.end is None) or bool(history.revert_to)
+
+
 def is_storable(policy: Policy, history: History) -> bool:
     """Whether a network is hosted only on demand.
 
     It is open, has no running job, and is superseded or an adapter.
     """
-    is_training = history.job is not None and history.job.end is None
-    if is_training or history.revert_to or history.closing is not None or history.manifest is None:
+    if _is_training(history) or history.closing is not None or history.manifest is None:
         return False
     signed = history.manifest
     if policy.charter is None:
         return False
     is_spare = is_superseded(policy, signed) or _is_used_adapter(history)
     return is_spare and not policy.why_ended(signed)
+
+
+def details_of(history: History) -> log_pb2.LogDetails:
+    """What a replica says about a log, so that clients need not read it."""
+    return log_pb2.LogDetails(
+        manifest=history.manifest,
+        decision=newest_digest(history.access),
+        has_adapters=history.genesis is not None and has_adapters(history.genesis.graph),
+        is_training=_is_training(history),
+    )
 
 
 def logged_status(history: History, state: str, detail: str) -> orchestrator_pb2.StatusReply:

@@ -8,9 +8,10 @@ from dataclasses import replace
 from itertools import pairwise
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import KeyPair
+from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import ownership
 from p2pnet.client.networks import check_owner
+from p2pnet.client.replicated_logs import find_logs
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.community.charters.charter_actions import SHORT, Governed
 from p2pnet.community.charters.charters import find_charter, versions_of
@@ -27,11 +28,10 @@ from p2pnet.log.new_entries import new_access
 from p2pnet.log.stored_networks import STORED, has_adapters, is_superseded
 from p2pnet.records.access import OWNER, TRAIN, Access
 from p2pnet.records.charter import access_of, differences
-from p2pnet.records.manifest import open_manifest
-from p2pnet.records.policy import policy_of
+from p2pnet.records.policy import Policy, policy_of
 from p2pnet.records.proposals import version_id
 from p2pnet.records.service import Service, open_service, parse_signed
-from p2pnet.v1 import log_pb2
+from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -103,13 +103,14 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
     state = await find_charter(session, charter_id)
     last, restricts = state.current, state.terms.datasets or state.access != Access().shown()
     decisions = await _decisions(session, state)
-    for network in await _candidates(session, decisions):
+    policy = policy_of(last)
+    for network in await _candidates(session, decisions, await _unconcerned(session, decisions)):
         how = f"`p2pnet charter apply {network.network_id} --charter {charter_id}`"
         try:
             by = governed((status := await session.status(network)).access)
             if by is not None and _is_among(by, decisions):
                 if status.state != STORED or _concerns_stored(
-                    by.newest, last, network, status.graph
+                    by.newest, policy, network.manifest, has_adapters(status.graph)
                 ):
                     await apply(session, user, network, charter_id)
             elif by is None and restricts and network.network_id in last.networks:
@@ -118,19 +119,41 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
             logger.warning("%s lacks the decision (%s): run %s", network.name, error, how)
 
 
-def _concerns_stored(known: Service, last: Service, network: NetworkInfo, graph: bytes) -> bool:
-    """Whether a stored network needs a decision, for which it must be loaded."""
-    if network.manifest is None:
+async def _unconcerned(session: Session, decisions: Sequence[Service]) -> dict[str, bool] | None:
+    """For each of a community's networks, whether the last decision can leave it alone.
+
+    That holds for most earlier releases and adapters, whose logs are then not read.
+    """
+    policy = policy_of(decisions[0])
+    if not policy.community_id or policy.community_id != (await session.info()).community:
+        return None
+    known = {sha256(decision.payload): decision for decision in decisions}
+    changed = {*decisions[0].networks} ^ {*decisions[:2][-1].networks}
+    found = {}
+    for network_id, log in (await find_logs(session, details=True)).items():
+        about = log.details
+        has = None if about.is_training or network_id in changed else known.get(about.decision)
+        found[network_id] = has is not None and not _concerns_stored(
+            has, policy, about.manifest, about.has_adapters
+        )
+    return found
+
+
+def _concerns_stored(
+    known: Service, policy: Policy, manifest: common_pb2.Signed | None, is_adapter: bool
+) -> bool:
+    """Whether a stored network needs the decision of `policy`, for which it must be loaded."""
+    if manifest is None or policy.charter is None:
         return True
-    if not (has_adapters(graph) or is_superseded(policy_of(last), network.manifest)):
+    if not (is_adapter or is_superseded(policy, manifest)):
         return True
     unrelated = {"release", "networks", "release_key", "member_data_bytes"}
     # An adapter gets the mix with its next job. Governors may train on any data that they register.
-    if has_adapters(graph) and policy_of(last).fixed_access.get(TRAIN) == OWNER:
+    if is_adapter and policy.fixed_access.get(TRAIN) == OWNER:
         unrelated |= {"datasets", "weights"}
-    if is_community_release(open_manifest(network.manifest)):
+    if is_community_release(records_pb2.Manifest.FromString(manifest.payload)):
         unrelated |= {"datasets", "weights", "check", "verifiers", "sample_registered"}
-    return not differences(known.payload, last.payload).keys() <= unrelated
+    return not differences(known.payload, policy.charter.payload).keys() <= unrelated
 
 
 async def under(session: Session, charter_id: str) -> list[NetworkInfo]:
@@ -148,16 +171,24 @@ async def under(session: Session, charter_id: str) -> list[NetworkInfo]:
     return found
 
 
-async def _candidates(session: Session, decisions: Sequence[Service]) -> list[NetworkInfo]:
+async def _candidates(
+    session: Session, decisions: Sequence[Service], is_skipped: Mapping[str, bool] | None = None
+) -> list[NetworkInfo]:
     """Returns the networks that the last two decisions list, and all that governors submitted.
 
     A charter does not list a network that was submitted under it until that network is released.
+
+    Args:
+        is_skipped: has all networks by id, if they are known.
     """
     listed = [network_id for decision in decisions[:2] for network_id in decision.networks]
     owners = {key for decision in decisions for key in decision.owners}
-    running = [str(row["network_id"]) for row in await session.networks()]
+    if is_skipped is None:
+        is_skipped = {str(row["network_id"]): False for row in await session.networks()}
     found = []
-    for network_id in dict.fromkeys((*listed, *running)):
+    for network_id in dict.fromkeys((*listed, *is_skipped)):
+        if is_skipped.get(network_id):
+            continue
         try:
             network = await session.look_up(network_id)
         except RemoteError as error:

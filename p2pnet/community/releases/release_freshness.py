@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.community.charters.charters import find_releases
-from p2pnet.community.releases.release_list import descriptor_of, read_logs, training_log
+from p2pnet.community.releases.release_list import descriptor_of, training_logs
 from p2pnet.data.references import sources_of
 from p2pnet.log.entries import peek
 from p2pnet.log.scores import jobs_before
@@ -26,11 +26,11 @@ async def needs_training(session: Session, community: Community, model: NetworkI
     found = await find_releases(session, community.community_id)
     trained = [each for each in found if each.release.step]
     releases = [each.release for each in trained if each.is_current or each is trained[-1]]
-    logs = await read_logs(session, releases) if releases else []
+    logs = await training_logs(session, releases)
     # An adapter shares the text files of its base model, which have that model's name.
     files = peek((await session.status(model)).graph, "tokenizer")
     for release in releases:
-        if (log := training_log(release, logs)) is None or log.genesis is None:
+        if (log := logs.get(release.of)) is None or log.genesis is None:
             continue
         is_adapted = files and files == peek(log.genesis.graph, "tokenizer")
         jobs = jobs_before(log, release.step)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from p2pnet.client import datasets
-from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
+from p2pnet.client.replicated_logs import ReplicatedLog, find_logs, read_replicated_logs
 from p2pnet.client.session import Session
 from p2pnet.community.charters.charters import (
     find_charter,
@@ -23,7 +23,7 @@ from p2pnet.log.credits import credits
 from p2pnet.log.history import History
 from p2pnet.log.jobs import descriptors_of
 from p2pnet.log.scores import jobs_before, known_entries, reward_job
-from p2pnet.records.charter import is_release
+from p2pnet.records.charter import content_of
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
 from p2pnet.training.data.training_data import MEM_SCHEME
@@ -40,12 +40,14 @@ async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any
     """
     versions = await versions_of(session, await find_charter(session, charter_id))
     releases = numbered(versions)
-    logs = await read_logs(session, [each.release for each in releases]) if releases else []
+    listed = await _all_logs(session) if releases else {}
+    logs = await _training_logs(session, listed, [each.release for each in releases])
+    is_pruned = _which_are_pruned(listed)
     known: dict[str, Dataset] = {}
     if logs and (community := await session.community()) is not None:
         held, _ = await datasets.held_by_trusted(session, community)
         known = {dataset_id: dataset.about for dataset_id, (dataset, _) in held.items()}
-    rows = [_row(each, logs, known, versions) for each in releases]
+    rows = [_row(each, logs.get(each.release.of), is_pruned, known, versions) for each in releases]
     peers = dict.fromkeys(peer["peer_id"] for row in reversed(rows) for peer in row["contributors"])
     names = await credited_names(session, list(peers))
     compared = await stored_comparisons.find(session, versions, (row["digest"] for row in rows))
@@ -56,29 +58,47 @@ async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any
     return rows
 
 
-async def read_logs(session: Session, releases: Sequence[Release]) -> list[History]:
-    """Reads all logs of a community, since its networks move; elsewhere only the releases'."""
-    found = await find_logs(session) | await find_logs(session, closed=True)
-    if await session.community() is None:
-        wanted = {each for release in releases for each in (release.network_id, release.of)}
-        found = {network_id: log for network_id, log in found.items() if network_id in wanted}
-    return await read_replicated_logs(session, found)
+async def read_logs(session: Session) -> list[History]:
+    """Reads all logs, also those of cancelled networks."""
+    return await read_replicated_logs(session, await _all_logs(session))
 
 
-def training_log(release: Release, logs: Sequence[History]) -> History | None:
-    """The earliest known log of the network that a release was made from."""
-    return min((log for log in logs if release.of in log.lineage), key=age_of, default=None)
+async def training_logs(session: Session, releases: Sequence[Release]) -> dict[str, History]:
+    """By `Release.of`, the earliest known log of the network that each release was made from."""
+    return await _training_logs(session, await _all_logs(session), releases)
+
+
+async def _all_logs(session: Session) -> dict[str, ReplicatedLog]:
+    running = await find_logs(session, details=True)
+    return running | await find_logs(session, closed=True, details=True)
+
+
+async def _training_logs(
+    session: Session, listed: Mapping[str, ReplicatedLog], releases: Sequence[Release]
+) -> dict[str, History]:
+    """A community's networks move, so a successor's log may be the only one left."""
+    wanted = {release.of for release in releases}
+    chosen = {key: log for key, log in listed.items() if wanted & {key, *log.manifest.predecessors}}
+    newest_first = sorted(await read_replicated_logs(session, chosen), key=age_of, reverse=True)
+    return {each: log for log in newest_first for each in log.lineage if each in wanted}
+
+
+def _which_are_pruned(listed: Mapping[str, ReplicatedLog]) -> dict[bytes | str, bool]:
+    """By network id, and in a community by `Release.content`, for which the newest log counts."""
+    found: dict[bytes | str, bool] = {key: log.is_closed for key, log in listed.items()}
+    logs = [(log.manifest, log) for log in listed.values() if log.details.HasField("manifest")]
+    logs.sort(key=lambda pair: (pair[0].generation, pair[0].created_at_ms, pair[1].network_id))
+    return found | {content_of(manifest): log.is_closed for manifest, log in logs}
 
 
 def _row(
     found: NumberedRelease,
-    logs: Sequence[History],
+    trained: History | None,
+    is_pruned: Mapping[bytes | str, bool],
     known: Mapping[str, Dataset],
     versions: Sequence[Service],
 ) -> dict[str, Any]:
     release, row = found.release, release_json(found)
-    trained = training_log(release, logs)
-    own = [log for log in logs if log.manifest and is_release(release, log.manifest)]
     name = release.name.removesuffix(f"-{release.step}")
     date = datetime.fromtimestamp(found.decision.version // 1000, UTC)
     score = row.get("score")
@@ -104,7 +124,7 @@ def _row(
         "data": [] if trained is None else data_of(trained, release.step, known),
         "contributors": [] if trained is None else contributors_of(trained, release.step),
         "verification": release_verification(found, trained, versions),
-        "pruned": max(own, key=age_of).closing is not None if own else None,
+        "pruned": is_pruned.get(release.content or release.network_id),
     }
 
 

@@ -168,12 +168,18 @@ async def _prune_undecided(
     last, decided = state.current, await find_releases(session, charter_id)
     needed = [*(each.release for each in decided), *_proposed(state, Stage.OPEN, Stage.OVERTAKEN)]
     names = {release.name for release in needed}
-    others = {key: log for key, log in (await find_logs(session)).items() if log.name not in names}
+
+    def is_mine(manifest: Manifest) -> bool:
+        return is_community_release(manifest) and manifest.owner == owner.public_key
+
+    logs = await find_logs(session, details=True)
+    others = {
+        key: log for key, log in logs.items() if log.name not in names and is_mine(log.manifest)
+    }
     pruned = []
     for log in await read_replicated_logs(session, others):
         manifest, by = manifest_of(log), governed(log.access)
-        is_mine = is_community_release(manifest) and manifest.owner == owner.public_key
-        if not (is_mine and is_due(manifest) and is_storable(community, log)):
+        if not (is_mine(manifest) and is_due(manifest) and is_storable(community, log)):
             continue
         if by is not None and by.newest.version > last.version:
             continue  # this node has missed a decision, which may be about it

@@ -53,7 +53,7 @@ async def _of_release(
         identity_of(release)
     )
     title = f"{charter.current.name} v{found.number}" if found else release.name
-    log = release_list.training_log(release, await release_list.read_logs(session, [release]))
+    log = (await release_list.training_logs(session, [release])).get(release.of)
     if log is None or not release.step:
         return title, None
     score = release.score if release.HasField("score") else score_of(log, release.step)

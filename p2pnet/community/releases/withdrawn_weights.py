@@ -66,7 +66,7 @@ async def find_affected(
     """The networks whose weights still exist and have learned any of this data, oldest first."""
     if not withdrawn:
         return []
-    logs = await read_logs(session, ())
+    logs = await read_logs(session)
     ours = [log for log in logs if manifest_of(log).community == community.community_id]
     continued = {each for log in ours for each in log.lineage[1:]}
     releases, found = await charters.find_releases(session, community.community_id), []

@@ -51,6 +51,7 @@ from p2pnet.log.replication.replica_store import (
     tombstone_of,
 )
 from p2pnet.log.restrictions import check_new_entry
+from p2pnet.log.stored_networks import details_of
 from p2pnet.records.manifest import check_network_id
 from p2pnet.v1 import common_pb2, log_pb2
 
@@ -147,8 +148,8 @@ class LogReplica:
                 return self._learn(caller, learn, now)
             case Requested(_, log_pb2.ReadLogRequest() as read):
                 return [Reply(self._read(read))]
-            case Requested(_, log_pb2.ListLogsRequest(name=name)):
-                return [Reply(self._list(name))]
+            case Requested(_, log_pb2.ListLogsRequest() as listing):
+                return [Reply(self._list(listing))]
         return []
 
     def deadline(self) -> float | None:
@@ -335,8 +336,8 @@ class LogReplica:
             reply.log_replicas.extend(gone.log_replicas)
         return reply
 
-    def _list(self, name: str) -> log_pb2.ListLogsReply:
-        reply = log_pb2.ListLogsReply()
+    def _list(self, request: log_pb2.ListLogsRequest) -> log_pb2.ListLogsReply:
+        reply, name = log_pb2.ListLogsReply(), request.name
         for history in self.histories():
             manifest = history.parsed_manifest
             if manifest is not None and name in ("", manifest.name, history.network_id):
@@ -347,6 +348,7 @@ class LogReplica:
                     next_slot=history.next_slot,
                     closed=history.closing is not None,
                     community=manifest.community,
+                    details=details_of(history) if request.wants_details else None,
                 )
         return reply
 
