@@ -62,7 +62,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "plan": "p2pnet.cli.plan:plan",
         "submit": "p2pnet.cli.networks:submit",
         "whereis": "p2pnet.cli.queries:whereis",
-        "status": "p2pnet.cli.queries:status",
+        "status": "p2pnet.cli.status:status",
         "dashboard": "p2pnet.cli.dashboard.dashboard:dashboard",
         "top": "p2pnet.cli.dashboard.top:top",
         "explain": "p2pnet.cli.explain:explain",

@@ -11,9 +11,10 @@ import math
 from collections.abc import Iterable, Iterator
 
 from p2pnet.base.core import keep_latest
-from p2pnet.gossip.gossip_events import GossipConfig, State
+from p2pnet.gossip.gossip_events import State
 from p2pnet.gossip.member_ring import Entry, Roster, position
 from p2pnet.gossip.statements import OpenAccusation
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.net.multiaddr import ip_group
 
 _REACH = 4  # look for different IP groups among up to this many times K members

@@ -12,8 +12,8 @@ from collections.abc import Container
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from p2pnet.gossip.gossip_events import GossipConfig
 from p2pnet.gossip.member_states import MemberStates
+from p2pnet.gossip.timings import GossipConfig
 
 # There are two paths to an accusation. An *unresponsive* member is suspected after three missed
 # probes, and accused of having failed if the suspicion expires unrefuted. A member that *refuses*

@@ -15,9 +15,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from p2pnet.gossip.accusations import Mutes, Observers, Referee
-from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
+from p2pnet.gossip.gossip_events import MemberChanged, State
 from p2pnet.gossip.member_ring import Entry, Roster
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation
+from p2pnet.gossip.timings import GossipConfig
 
 
 class MemberStates:

@@ -10,10 +10,11 @@ from itertools import chain
 
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import MalformedError
-from p2pnet.gossip.gossip_events import GossipConfig, State
+from p2pnet.gossip.gossip_events import State
 from p2pnet.gossip.member_ring import RING_DEPTH_MAX, RING_DIGEST_BYTES, Entry, depth_for
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation, Versions, read_versions
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.gossip.vivaldi import Coordinate, read_coordinate, write_coordinate
 from p2pnet.net.varint import frame
 from p2pnet.v1 import common_pb2

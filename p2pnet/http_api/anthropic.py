@@ -14,7 +14,7 @@ from pydantic import Field
 from p2pnet.errors import UsageError
 from p2pnet.http_api.content_blocks import Block, BlockEncoder
 from p2pnet.http_api.errors import Failure
-from p2pnet.http_api.openai import NO_REASONING, ChatRequest
+from p2pnet.http_api.openai_requests import NO_REASONING, ChatRequest
 from p2pnet.http_api.sse import Event
 from p2pnet.language.generation.generator import LENGTH
 from p2pnet.language.text.chat_messages import tool_output

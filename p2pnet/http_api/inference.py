@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnet.errors import TooLongError
-from p2pnet.http_api.openai import ChatRequest, CompletionRequest
+from p2pnet.http_api.openai_requests import ChatRequest, CompletionRequest
 from p2pnet.language.generation import generator
 from p2pnet.language.generation.generator import Piece, TextGenerator, TokenLogprob
 from p2pnet.language.text.encoding import too_long

@@ -17,7 +17,7 @@ from p2pnet.errors import UsageError
 from p2pnet.http_api import response_items
 from p2pnet.http_api.content_blocks import Block, BlockEncoder
 from p2pnet.http_api.errors import Failure
-from p2pnet.http_api.openai import ChatRequest
+from p2pnet.http_api.openai_requests import ChatRequest
 from p2pnet.http_api.response_items import CUSTOM_INPUT, Item, Tool, flattened
 from p2pnet.http_api.sse import Event
 from p2pnet.language.generation.generator import LENGTH

@@ -38,7 +38,6 @@ from p2pnet.http_api.anthropic import (
     MessagesRequest,
     model_info,
 )
-from p2pnet.http_api.completions import ChatCompletion, Completion, TextCompletion
 from p2pnet.http_api.content_blocks import BlockEncoder
 from p2pnet.http_api.embeddings import EmbeddingRequest
 from p2pnet.http_api.errors import Failure, failure_of
@@ -46,7 +45,8 @@ from p2pnet.http_api.examples import ExampleRoutes
 from p2pnet.http_api.http_server import run_app
 from p2pnet.http_api.inference import Generation
 from p2pnet.http_api.markdown import MarkdownRoute
-from p2pnet.http_api.openai import ChatRequest, CompletionRequest
+from p2pnet.http_api.openai_replies import ChatCompletion, Completion, TextCompletion
+from p2pnet.http_api.openai_requests import ChatRequest, CompletionRequest
 from p2pnet.http_api.page import add_page
 from p2pnet.http_api.request_waits import RequestWaits
 from p2pnet.http_api.responses import Response, ResponsesRequest

@@ -416,7 +416,7 @@ def to_json(service: Service) -> dict[str, Any]:
         "networks": list(service.networks),
         "owners": [keys.peer_id_of(key) for key in service.owners],
         "signatures": [keys.peer_id_of(key) for key in service.signers],
-        "valid": len(service.signers) >= service.threshold,
+        "valid": not missing_signatures(service),
     }
 
 

@@ -10,10 +10,11 @@ from typing import Any
 
 from p2pnet.base.backoff import RetrySchedule
 from p2pnet.dht.routing_table import Contact, K
-from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
+from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.snapshot import KnownMember, choose
 from p2pnet.gossip.statements import MemberRecord
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.records.keyspace import POSITION_BITS, peer_position
 from p2pnet.testing.environment.machine import BaseMachine, Clock

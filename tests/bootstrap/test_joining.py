@@ -22,10 +22,11 @@ from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.errors import UnreachableError
 from p2pnet.gossip import snapshot
-from p2pnet.gossip.gossip_events import GossipConfig, State
+from p2pnet.gossip.gossip_events import State
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import KnownMember
 from p2pnet.gossip.statements import Capabilities, build_member_record
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import record_key, vnode_key
 from p2pnet.records.manifest import network_id_of

@@ -6,7 +6,7 @@ from typing import Any
 
 from small_network import small_graph
 
-from p2pnet.cli.queries import MOVES_LISTED_MAX, _status_text
+from p2pnet.cli.status import MOVES_LISTED_MAX, _status_text
 from p2pnet.inspection.network_json import status_json
 from p2pnet.v1.orchestrator_pb2 import StatusReply
 

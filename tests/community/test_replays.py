@@ -33,10 +33,11 @@ from p2pnet.community.charters.charter_actions import Stage
 from p2pnet.data.arrays import Samples
 from p2pnet.dht.store import RecordStore
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, RemoteError
-from p2pnet.gossip.gossip_events import GossipConfig, Request, State
+from p2pnet.gossip.gossip_events import Request, State
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import Kinds, write_message
 from p2pnet.gossip.statements import Versions, build_accusation, build_member_record
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.log import compaction
 from p2pnet.log.entries import open_access, open_cancellation
 from p2pnet.log.history import History, check_entry

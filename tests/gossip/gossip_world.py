@@ -19,7 +19,6 @@ from p2pnet.gossip.gossip_events import (
     Description,
     Effect,
     Event,
-    GossipConfig,
     MemberChanged,
     PeerConnected,
     PeerDisconnected,
@@ -32,6 +31,7 @@ from p2pnet.gossip.gossip_events import (
 )
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.statements import Versions
+from p2pnet.gossip.timings import GossipConfig
 
 
 def keypair(number: int) -> KeyPair:

@@ -6,9 +6,9 @@ import pytest
 from gossip_world import keypair
 
 from p2pnet.gossip.failure_detector import LocalHealth, Watch, suspicion_s
-from p2pnet.gossip.gossip_events import GossipConfig
 from p2pnet.gossip.member_ring import Ring, position
 from p2pnet.gossip.messages import Rumours
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.net.multiaddr import ip_group
 
 

@@ -16,7 +16,6 @@ from p2pnet.errors import ForgedError, MalformedError, RemoteError
 from p2pnet.gossip.gossip_events import (
     Answered,
     Effect,
-    GossipConfig,
     MemberChanged,
     Misbehaved,
     PeerConnected,
@@ -42,6 +41,7 @@ from p2pnet.gossip.statements import (
     open_member_record,
     raw_of,
 )
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.v1 import gossip_pb2
 
 NOW = 50.0

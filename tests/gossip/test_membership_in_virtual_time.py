@@ -12,7 +12,6 @@ from p2pnet.gossip.gossip_events import (
     Departed,
     Describe,
     Description,
-    GossipConfig,
     Leave,
     Request,
     State,
@@ -20,6 +19,7 @@ from p2pnet.gossip.gossip_events import (
 )
 from p2pnet.gossip.messages import Kinds, write_message
 from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions
+from p2pnet.gossip.timings import GossipConfig
 
 
 def settled(count: int, seed: int) -> World:

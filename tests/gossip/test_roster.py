@@ -15,7 +15,6 @@ from p2pnet.gossip.gossip_events import (
     Answered,
     Describe,
     Description,
-    GossipConfig,
     Request,
     Send,
     State,
@@ -34,6 +33,7 @@ from p2pnet.gossip.member_ring import (
 )
 from p2pnet.gossip.messages import Kinds, SyncResult, read_message, write_message
 from p2pnet.gossip.statements import MemberRecord, Versions, build_member_record
+from p2pnet.gossip.timings import GossipConfig
 
 COUNT = 24
 MEMBER_RECORDS = [

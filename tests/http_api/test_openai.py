@@ -17,7 +17,7 @@ from scripted_model import Script, tokenizer_files
 from p2pnet.errors import UsageError
 from p2pnet.http_api.anthropic import MessagesRequest
 from p2pnet.http_api.http_server import listen
-from p2pnet.http_api.openai import ChatRequest
+from p2pnet.http_api.openai_requests import ChatRequest
 from p2pnet.http_api.responses import ResponsesRequest
 from p2pnet.language.generation.generator import TextGenerator
 from p2pnet.language.generation.prefill_decode import TEXTS_MAX

@@ -17,7 +17,7 @@ from p2pnet.community.policies.community_policy import CommunityFollower
 from p2pnet.community.policies.service_file import Pin
 from p2pnet.dht import maintenance
 from p2pnet.gossip import local_member
-from p2pnet.gossip.gossip_events import GossipConfig
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.node.event_bus import EventBus
 from p2pnet.orchestrator.controller_shell import SETTLED_TTL_S_MAX
 from p2pnet.records.keyspace import name_key

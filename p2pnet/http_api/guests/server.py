@@ -23,7 +23,7 @@ from p2pnet.http_api.errors import Failure, failure_of
 from p2pnet.http_api.guests.link import GuestLink
 from p2pnet.http_api.http_owner import has_secret
 from p2pnet.http_api.markdown import MarkdownRoute
-from p2pnet.http_api.openai import ChatRequest
+from p2pnet.http_api.openai_requests import ChatRequest
 from p2pnet.http_api.page import PAGE_PATHS, add_page
 from p2pnet.http_api.request_waits import RequestWaits
 from p2pnet.http_api.server import Api

@@ -18,7 +18,7 @@ from p2pnet.language.checkpoints.gguf_tokens import (
     tokenizer_files,
 )
 from p2pnet.language.checkpoints.model_files import TEMPLATE
-from p2pnet.language.export.gguf_metadata import unsupported
+from p2pnet.language.export.gguf_architecture import unsupported
 from p2pnet.language.export.text_files import unlisted_ends
 from p2pnet.language.text.channels import GEMMA_TOKENS
 from p2pnet.language.text.tokenizer import PretrainedTokenizer

@@ -14,7 +14,7 @@ from gguf import GGMLQuantizationType as Type
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.gguf_names import CONVOLUTIONS, reordered, source_of
-from p2pnet.language.export import gguf_metadata
+from p2pnet.language.export import gguf_architecture
 from p2pnet.language.export.gguf_vocabulary import vocabulary_of
 from p2pnet.language.export.lora_merge import MergedWeight, format_of, merged_format
 from p2pnet.language.export.provenance import Provenance
@@ -54,7 +54,7 @@ class GgufWriter:
         wider: Collection[str] = (),
     ) -> None:
         config = parse_object(CONFIG, files[CONFIG])
-        self._kind, self._model = merged_format(graph, weights), gguf_metadata.describe(config)
+        self._kind, self._model = merged_format(graph, weights), gguf_architecture.describe(config)
         architecture = self._model.architecture
 
         def laid_out(plan: Design) -> list[Tensor]:
@@ -63,7 +63,7 @@ class GgufWriter:
             )
 
         shapes = {tensor.name: tensor.shape for tensor in laid_out(design(config))}
-        self._config = gguf_metadata.read_back(self._model, config, shapes)
+        self._config = gguf_architecture.read_back(self._model, config, shapes)
         self.tensors = laid_out(design(self._config))
         self._types = {tensor.name: self._type_of(tensor, wider) for tensor in self.tensors}
         self._file = gguf.GGUFWriter(None, architecture)

@@ -12,9 +12,10 @@ from collections.abc import Mapping
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
+from p2pnet.gossip.gossip_events import MemberChanged, State
 from p2pnet.gossip.member_ring import position
 from p2pnet.gossip.statements import build_member_record, raw_of
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.sim.byzantine_nodes import FalseAccuser
 from p2pnet.sim.scenario import Report, Scenario, Simulation
 from p2pnet.sim.swarm_builder import Peer, converged_swarm, share_roster

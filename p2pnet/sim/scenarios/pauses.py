@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from p2pnet.gossip.gossip_events import Accused, Effect, Event, GossipConfig, MemberChanged, State
+from p2pnet.gossip.gossip_events import Accused, Effect, Event, MemberChanged, State
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.sim.scenario import Report, Scenario
 from p2pnet.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.testing.environment.links import Links

@@ -16,7 +16,7 @@ from tokenizer_files import KINDS
 from tuned_models import Tuned, merged, tuned_with
 
 from p2pnet.api.community.release_files import difference
-from p2pnet.language.export import gguf_metadata, gguf_writer
+from p2pnet.language.export import gguf_architecture, gguf_writer
 from p2pnet.language.export.gguf_vocabulary import vocabulary_of
 
 
@@ -106,6 +106,6 @@ def test_a_gguf_file_without_ollama_s_keys(tmp_path: Path) -> None:
     tuned = tuned_with(tmp_path / "model", "ministral3", KINDS["GPT-2"]())
     fresh = merged(tuned, tmp_path / "fresh.gguf")
     assert b"mistral3.rope.scaling.mscale_all_dim" in fresh.read_bytes()
-    with mock.patch.object(gguf_metadata, "ollama_values", return_value={}):
+    with mock.patch.object(gguf_architecture, "ollama_values", return_value={}):
         old = merged(tuned, tmp_path / "old.gguf")
     assert compared(tuned, old, fresh) == ""

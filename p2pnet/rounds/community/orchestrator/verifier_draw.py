@@ -1,4 +1,7 @@
-"""Draws the verifiers of a round's updates. Sans-I/O."""
+"""Draws the verifiers of a round's updates. Sans-I/O.
+
+How many an update gets is decided by the charter; see `trust.verifiers_per_update`.
+"""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pnet.base.tasks import all_of
 from p2pnet.http_api.inference import Generation, Reply
-from p2pnet.http_api.openai import CompletionRequest
+from p2pnet.http_api.openai_requests import CompletionRequest
 from p2pnet.language.generation.generator import STOP, TokenLogprob
 from p2pnet.language.text.reasoning import Part, Reasoning
 from p2pnet.language.text.tokenizer import Tokenizer

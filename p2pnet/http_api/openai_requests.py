@@ -1,4 +1,7 @@
-"""The requests of OpenAI's /v1/chat/completions and /v1/completions. Sans-I/O."""
+"""The requests of OpenAI's /v1/chat/completions and /v1/completions. Sans-I/O.
+
+Their replies are in `openai_replies`.
+"""
 
 from __future__ import annotations
 

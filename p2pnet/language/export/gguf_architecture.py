@@ -1,4 +1,4 @@
-"""Translates a model's config.json to GGUF's metadata. Sans-I/O.
+"""Translates a model's config.json to its architecture's keys in GGUF. Sans-I/O.
 
 llama.cpp fixes many settings for each architecture. `read_back` detects a model that deviates:
 importing its metadata gives other layers.
