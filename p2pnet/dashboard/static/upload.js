@@ -108,7 +108,7 @@ async function preview() {
     found.is_task && "These replies are labels or fields. A model that learns only such tables does that task, and no longer chats.",
   ].filter(Boolean).join(" "));
   $("upload-preview").hidden = false;
-  offer({label: `Contribute ${plural(found.total, "example")}`, style: "primary", onclick: () => {
+  offer({label: `Contribute ${plural(found.total, found.incomplete ? "row" : "example")}`, style: "primary", onclick: () => {
     $("upload").close();
     openAction("contribute", values.file, values);
   }});
