@@ -17,6 +17,7 @@ from p2pnet.gossip.member_ring import depth_for
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.messages import Kinds, Message, MessageBuilder, Summary, write_message
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation, build_accusation, raw_of
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.gossip.vivaldi import Coordinates
 
 
@@ -45,7 +46,7 @@ class PendingRequest:
 class Pending:
     """Pending requests, by the id with which the shell reports their results."""
 
-    def __init__(self, config: ev.GossipConfig, table: MemberStates) -> None:
+    def __init__(self, config: GossipConfig, table: MemberStates) -> None:
         self._config = config
         self._table = table
         self._asked: dict[int, PendingRequest] = {}
@@ -102,7 +103,7 @@ class Shared:
     """The state that all senders of gossip messages share."""
 
     keypair: KeyPair
-    config: ev.GossipConfig
+    config: GossipConfig
     table: MemberStates
     detector: FailureDetector
     coordinates: Coordinates

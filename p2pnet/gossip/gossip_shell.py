@@ -23,6 +23,7 @@ from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import NO_MESSAGE, Kinds, write_message
 from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions, raw_of
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.net.network import ConnectionChange, Network, duplicate_identity_warning
 from p2pnet.v1 import common_pb2
 
@@ -54,7 +55,7 @@ class Gossip:
         rng: random.Random,
         now: Callable[[], float] = clock.now,
         client: bool = False,
-        config: ev.GossipConfig | None = None,
+        config: GossipConfig | None = None,
     ) -> None:
         self._network = network
         self._now = now
@@ -73,7 +74,7 @@ class Gossip:
         self._departed = trio.Event()
         self._callbacks: list[Callable[[ev.MemberChanged], None]] = []
         self._recalled: dict[str, ev.Member] = {}
-        self._forget_s = (config or ev.GossipConfig()).forget_s
+        self._forget_s = (config or GossipConfig()).forget_s
         self._warned: dict[str, None] = {}  # peers about which a warning was logged
         self.synced = trio.Event()  # set by the first successful sync
 

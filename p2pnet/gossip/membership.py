@@ -34,6 +34,7 @@ from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.messages import Kinds, MessageBuilder, read_message
 from p2pnet.gossip.receiving import Receiver
 from p2pnet.gossip.statements import Versions
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.gossip.vivaldi import Coordinate, Coordinates
 
 
@@ -56,13 +57,13 @@ class Membership:
         rng: random.Random,
         description: ev.Description | None = None,
         client: bool = False,
-        config: ev.GossipConfig | None = None,
+        config: GossipConfig | None = None,
         versions: Versions | None = None,
         base: Roster | None = None,
     ) -> None:
         self._me = keypair.peer_id
         self._client = client
-        self._config = config = config or ev.GossipConfig()
+        self._config = config = config or GossipConfig()
         self._versions = versions = versions or Versions()
         self._table = table = MemberStates(self._me, config, base)
         self._detector = detector = FailureDetector(config, table, rng)

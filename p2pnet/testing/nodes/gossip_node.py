@@ -8,6 +8,7 @@ from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.statements import Capabilities, MemberRecord
+from p2pnet.gossip.timings import GossipConfig
 from p2pnet.testing.environment.machine import BaseMachine
 from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.core_driver import Driver
@@ -23,9 +24,9 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
 
     protocol = GOSSIP_PROTOCOL
 
-    def __init__(self, machine: Machine, *, config: ev.GossipConfig | None = None) -> None:
+    def __init__(self, machine: Machine, *, config: GossipConfig | None = None) -> None:
         super().__init__(machine)
-        self.config = config or ev.GossipConfig()
+        self.config = config or GossipConfig()
         self.watchers: list[Watcher] = []
         self.synced: dict[str, None] = {}  # peers with which this process has done a full sync
         self.core: Membership
