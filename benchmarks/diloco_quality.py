@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from p2pnet.graph.draft import ROUND_STEPS, Settings, usual_warmup
+from p2pnet.graph.settings import ROUND_STEPS, Settings, usual_warmup
 from p2pnet.hops.tensors import through
 from p2pnet.rounds.algorithm.outer_optimizer import outer_momentum
 from p2pnet.rounds.algorithm.outer_step import GRAIN, inner_beta1, warmup_factor

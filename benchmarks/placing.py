@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import Draft, TensorSpec
+from p2pnet.graph.settings import Draft, TensorSpec
 from p2pnet.orchestrator.placement.cost_model import HostView, predict
 from p2pnet.orchestrator.placement.placer import place
 

@@ -63,7 +63,7 @@ def test_max_length_selects_packed_training_in_one_place() -> None:
         if isinstance(each, ast.Attribute) and each.attr == "max_length"
     )
     assert found == {
-        "graph/draft.py": 1,  # `is_packed`
+        "graph/settings.py": 1,  # `is_packed`
         "graph/spec.py": 1,  # a spec's key, before there are settings
         "training/data/training_data.py": 2,  # the option of `TrainingData`
     }

@@ -23,8 +23,8 @@ from p2pnet.data.packing import pack
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import USUAL_CLIP_NORM
 from p2pnet.graph.lr_schedule import WSD, usual_schedule
+from p2pnet.graph.settings import USUAL_CLIP_NORM
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.checkpoints.hub import download
 from p2pnet.language.import_export import States, network_of

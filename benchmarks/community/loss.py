@@ -53,9 +53,9 @@ from benchmarks.processes import Skipped
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from p2pnet.data.packing import pack
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import MATRICES
 from p2pnet.graph.lr_schedule import usual_schedule
 from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.graph.settings import MATRICES
 from p2pnet.language.checkpoints.random_weights import RandomWeights
 from p2pnet.language.import_export import USUAL_CLIP_NORM, States, network_of
 from p2pnet.language.models.pretraining import pretraining_files, pretraining_optimizer

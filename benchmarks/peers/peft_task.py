@@ -21,8 +21,8 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.peers import control
-from p2pnet.graph.draft import USUAL_CLIP_NORM
 from p2pnet.graph.lr_schedule import usual_schedule
+from p2pnet.graph.settings import USUAL_CLIP_NORM
 
 _RANK, _IGNORED = 8, -100
 _GENERATED_AT_ONCE = 32

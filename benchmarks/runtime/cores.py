@@ -13,7 +13,7 @@ from benchmarks.processes import Failed, Processes
 from benchmarks.runtime.nodes import SNAPSHOT_EVERY, OneCpu, Swarm
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
-from p2pnet.graph.draft import IN_FLIGHT_MAX
+from p2pnet.graph.settings import IN_FLIGHT_MAX
 from p2pnet.platforms.system import usable_cpus
 
 TEXTS, STEPS = 32, 4

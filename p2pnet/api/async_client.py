@@ -27,7 +27,7 @@ from p2pnet.community.dataset_withdrawal import drop, withdraw
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.graph.colocation import is_same, regrouped
-from p2pnet.graph.draft import OFF, check_id
+from p2pnet.graph.settings import OFF, check_id
 from p2pnet.graph.swarm_defaults import spec_defaults
 from p2pnet.hops.tensors import Array
 from p2pnet.inspection.dataset_listing import list_rows, row_of

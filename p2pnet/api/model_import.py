@@ -24,7 +24,7 @@ from p2pnet.graph import community_presets as presets
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import ROUND_STEPS
+from p2pnet.graph.settings import ROUND_STEPS
 from p2pnet.graph.swarm_defaults import default_access, default_check
 from p2pnet.language.export import base_model
 from p2pnet.language.models.architecture import Design

@@ -18,8 +18,8 @@ from p2pnet.client.release_checks import check_hosted
 from p2pnet.data.labels import Names
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
-from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import scores_whole_samples
+from p2pnet.graph.settings import TRAIN
 from p2pnet.hops.tensors import Array
 from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.training_data import TrainingData

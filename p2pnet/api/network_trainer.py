@@ -29,7 +29,7 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.graph.adapters import check_rehearsal
-from p2pnet.graph.draft import TRAIN
+from p2pnet.graph.settings import TRAIN
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import GRPO

@@ -159,7 +159,7 @@ def access(name: str, access: AccessLists, common: CommonOptions) -> None:
 def _what_next(graph: CompiledGraph) -> str:
     from p2pnet.data.fitting import reads_tokens
     from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
-    from p2pnet.graph.draft import TRAIN
+    from p2pnet.graph.settings import TRAIN
     from p2pnet.records.access import OWNER
 
     if graph.experts == TRAIN:

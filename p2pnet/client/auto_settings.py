@@ -14,7 +14,7 @@ from p2pnet.client.trusted_needs import why_disk_is_short
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_default_split, is_splittable
-from p2pnet.graph.draft import AUTO, DTYPE, OFF, USUAL_BATCH
+from p2pnet.graph.settings import AUTO, DTYPE, OFF, USUAL_BATCH
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.v1 import control_pb2
 from p2pnet.v1.vnode_pb2 import RoomRequest

@@ -14,7 +14,7 @@ from typing import Any
 from p2pnet.base.keys import short
 from p2pnet.dashboard.local_view import pick
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.inspection.describe import fields
 from p2pnet.inspection.network_json import status_json
 from p2pnet.inspection.node_events import NodeEvent

@@ -31,7 +31,7 @@ from p2pnet.dashboard.local_view import EVENTS_SINCE, REST, VIEW_RETRY_S, repeat
 from p2pnet.dashboard.view_model import Step
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import OFF
+from p2pnet.graph.settings import OFF
 from p2pnet.inspection.describe import member_json
 from p2pnet.inspection.event_messages import ROUTINE, with_names
 from p2pnet.inspection.node_events import NodeEvent, parse_event, since_of

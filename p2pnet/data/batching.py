@@ -17,7 +17,7 @@ from p2pnet.graph.attestations import PACKS_MAX
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_fillers, is_splittable
-from p2pnet.graph.draft import OFF, TARGET
+from p2pnet.graph.settings import OFF, TARGET
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.targets import trained_tokens
 

@@ -18,9 +18,9 @@ from p2pnet.data.token_samples import TokenView, samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packable import usual_max_length
 from p2pnet.graph.packed import scores_whole_samples
+from p2pnet.graph.settings import TARGET
 
 _TOKENS_AT_ONCE = 1 << 22
 

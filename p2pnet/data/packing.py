@@ -14,8 +14,8 @@ from p2pnet.data.arrays import Array
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import PACK_TOKENS, POSITIONS
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.targets import trained_tokens as trained_tokens
 
 

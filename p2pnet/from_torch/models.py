@@ -29,7 +29,7 @@ from p2pnet.from_torch.recording import (
 )
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.draft import DTYPE, TensorSpec
+from p2pnet.graph.settings import DTYPE, TensorSpec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import BUFFER, PARAM, encode_state
 

@@ -29,7 +29,7 @@ from torch.overrides import TorchFunctionMode
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import COMPONENTS
-from p2pnet.graph.draft import TensorSpec
+from p2pnet.graph.settings import TensorSpec
 
 _TORCH = os.path.dirname(torch.__file__) + os.sep
 # Candidate batch sizes for tracing. The first that differs from all sample dimensions is used.

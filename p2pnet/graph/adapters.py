@@ -16,7 +16,8 @@ from p2pnet.graph.catalogue.components import ADAPTER, COMPONENTS, neighbour_of
 from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer, per_graph
 from p2pnet.graph.compiler import changed, draft_of
-from p2pnet.graph.draft import (
+from p2pnet.graph.packable import usual_max_length, why_not_packable
+from p2pnet.graph.settings import (
     CHAIN,
     EVERYTHING,
     FORWARD_ONLY,
@@ -30,7 +31,6 @@ from p2pnet.graph.draft import (
     usual_momentum,
     usual_warmup,
 )
-from p2pnet.graph.packable import usual_max_length, why_not_packable
 from p2pnet.v1 import log_pb2
 
 RANK_MAX = 1024

@@ -13,7 +13,7 @@ import dataclasses
 import math
 
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.draft import CHAIN, FORWARD_ONLY, NO_CALLS
+from p2pnet.graph.settings import CHAIN, FORWARD_ONLY, NO_CALLS
 
 CHEAP_FLOPS = 16  # per output value: a norm takes 8, a linear layer with 64 inputs 128
 

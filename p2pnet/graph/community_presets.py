@@ -12,7 +12,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import Adaptation
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import OFF, ROUND_STEPS
+from p2pnet.graph.settings import OFF, ROUND_STEPS
 from p2pnet.graph.swarm_defaults import default_check
 from p2pnet.records.policy import Policy
 

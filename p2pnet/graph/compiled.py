@@ -27,7 +27,7 @@ from p2pnet.graph.catalogue.components import (
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.catalogue.shapes import Shape
-from p2pnet.graph.draft import (
+from p2pnet.graph.settings import (
     CHAIN,
     DTYPE,
     DTYPE_BYTES,

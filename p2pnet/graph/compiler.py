@@ -35,7 +35,7 @@ from p2pnet.graph.compiled import (
     Node,
     Optimizer,
 )
-from p2pnet.graph.draft import (
+from p2pnet.graph.settings import (
     DTYPE,
     DTYPE_BYTES,
     INTEGER_DTYPE,

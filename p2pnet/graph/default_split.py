@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
 from p2pnet.graph.compiled import CompiledGraph, per_graph
-from p2pnet.graph.draft import CHAIN, IN_FLIGHT_MAX, INTEGER_DTYPE, USUAL_BATCH
+from p2pnet.graph.settings import CHAIN, IN_FLIGHT_MAX, INTEGER_DTYPE, USUAL_BATCH
 
 # What one more micro-batch costs, in equivalent FLOPs: per node for Python, and per trained value
 # for reading the weights again and adding another gradient.

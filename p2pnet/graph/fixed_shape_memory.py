@@ -9,7 +9,7 @@ from p2pnet.graph.compiled import (
     learns,
     per_graph,
 )
-from p2pnet.graph.draft import DTYPE, IN_FLIGHT_MAX, LOCAL, OFF, TARGET, TRAIN
+from p2pnet.graph.settings import DTYPE, IN_FLIGHT_MAX, LOCAL, OFF, TARGET, TRAIN
 
 SNAPSHOTS_HELD = 3  # snapshots that local learning holds until newer ones exist
 # Their `Component.saved` counts im2col buffers, which torch's kernels do not allocate.

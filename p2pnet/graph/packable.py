@@ -10,7 +10,7 @@ from __future__ import annotations
 from p2pnet.graph.catalogue.components import ADAPTER, SOFT_CAP
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.draft import INTEGER_DTYPE
+from p2pnet.graph.settings import INTEGER_DTYPE
 
 USUAL_MAX_LENGTH = 2048  # tokens
 

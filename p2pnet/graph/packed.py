@@ -18,8 +18,8 @@ from dataclasses import replace
 
 from p2pnet.graph.compiled import CompiledGraph, Node, per_graph
 from p2pnet.graph.compiler import at_length
-from p2pnet.graph.draft import TARGET, TensorSpec
 from p2pnet.graph.packable import mixes_tokens, why_not_packable
+from p2pnet.graph.settings import TARGET, TensorSpec
 
 # Enough for matrix products to run at full speed, and to amortize dequantization. A longer sample
 # is a pack of its own.

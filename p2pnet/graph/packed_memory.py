@@ -14,7 +14,7 @@ from itertools import accumulate
 
 from p2pnet.graph.catalogue.components import ADAPTER, COMPONENTS
 from p2pnet.graph.compiled import CompiledGraph, Node, per_graph
-from p2pnet.graph.draft import DTYPE, DTYPE_BYTES
+from p2pnet.graph.settings import DTYPE, DTYPE_BYTES
 
 _QUEUED_PACKS = 12  # the inputs of eight packs in flight, and some outputs and gradients
 # What layers save in a pack, relative to `Component.saved`. Experts save half too, but may get more

@@ -41,7 +41,7 @@ from p2pnet.graph.catalogue.shapes import head_features
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.default_split import default_micro_batches
-from p2pnet.graph.draft import (
+from p2pnet.graph.settings import (
     AUTO,
     DTYPE,
     LOCAL,

@@ -19,7 +19,7 @@ from itertools import takewhile
 
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph, Subgraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from collections import Counter
 from p2pnet.graph import packed_memory
 from p2pnet.graph.catalogue.components import COMPONENTS, TIED_HOME
 from p2pnet.graph.compiled import CompiledGraph, Node, per_graph
-from p2pnet.graph.draft import DTYPE, DTYPE_BYTES, WEIGHTS
+from p2pnet.graph.settings import DTYPE, DTYPE_BYTES, WEIGHTS
 from p2pnet.graph.training_mode import mode_of
 
 _LOOKED_UP = (TIED_HOME, "TokenEmbedding")

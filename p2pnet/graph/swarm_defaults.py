@@ -7,7 +7,7 @@ still finds it.
 
 from __future__ import annotations
 
-from p2pnet.graph.draft import ALL, Settings
+from p2pnet.graph.settings import ALL, Settings
 from p2pnet.records.access import ANYONE, EXPORT, OWNER, TRAIN, Access
 from p2pnet.records.policy import Policy
 

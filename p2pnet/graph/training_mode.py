@@ -14,8 +14,8 @@ from collections.abc import Collection
 
 from p2pnet.graph import fixed_shape_memory, packed_memory
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import LOCAL, OFF, USUAL_BATCH
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import LOCAL, OFF, USUAL_BATCH
 
 SLOW_FLOPS = 5 * 10**9  # per second, of a busy old core
 SLOW_BYTES_PER_S = 1_000_000  # of a volunteer's link

@@ -7,8 +7,8 @@ from p2pnet.graph.catalogue.components import LOCAL_HEAD, neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
 from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import LOCAL, TRAIN
 from p2pnet.graph.packable import why_not_packable
+from p2pnet.graph.settings import LOCAL, TRAIN
 
 
 def check_graph(graph: CompiledGraph) -> None:

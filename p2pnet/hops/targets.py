@@ -9,7 +9,7 @@ import numpy as np
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_fillers
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 

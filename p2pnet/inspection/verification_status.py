@@ -9,7 +9,7 @@ from typing import Any
 from p2pnet.base.text import counted, printable
 from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import ALL, OFF
+from p2pnet.graph.settings import ALL, OFF
 from p2pnet.log.governed import governed
 from p2pnet.records.policy import Policy, policy_of
 from p2pnet.v1.orchestrator_pb2 import StatusReply, VolunteersStatus

@@ -33,7 +33,7 @@ from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, usual_l
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import PLANNED, USUAL_CLIP_NORM
+from p2pnet.graph.settings import PLANNED, USUAL_CLIP_NORM
 from p2pnet.graph.spec import with_access
 from p2pnet.graph.swarm_defaults import default_check, inherited_access
 from p2pnet.hops.tensors import Array

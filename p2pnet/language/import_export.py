@@ -28,8 +28,8 @@ from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
-from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM
 from p2pnet.graph.packable import USUAL_MAX_LENGTH
+from p2pnet.graph.settings import MATRICES, USUAL_CLIP_NORM
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.checkpoint import Checkpoint, Preview
 from p2pnet.language.checkpoints.model_files import FILES

@@ -11,8 +11,8 @@ from p2pnet.base.units import format_size
 from p2pnet.client.session import Session
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed
-from p2pnet.graph.draft import Settings
 from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, host_bytes
+from p2pnet.graph.settings import Settings
 
 
 def release_bytes(base: CompiledGraph) -> int:

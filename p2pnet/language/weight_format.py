@@ -16,9 +16,9 @@ from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed
-from p2pnet.graph.draft import WEIGHTS, Settings
 from p2pnet.graph.memory import LONGEST, headroom_bytes, host_bytes, shareable_bytes
 from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.graph.settings import WEIGHTS, Settings
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.records.policy import Policy
 from p2pnet.v1.gossip_pb2 import MemberRecord

@@ -50,7 +50,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import sha256
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import KEEP_MIN
+from p2pnet.graph.settings import KEEP_MIN
 from p2pnet.log import compaction
 from p2pnet.log.credits import credits
 from p2pnet.log.entries import (

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
-from p2pnet.graph.draft import KEEP_MAX, KEEP_MIN
+from p2pnet.graph.settings import KEEP_MAX, KEEP_MIN
 from p2pnet.log.entries import peek
 from p2pnet.v1 import log_pb2
 

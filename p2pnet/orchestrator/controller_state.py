@@ -10,7 +10,7 @@ from itertools import product
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas
-from p2pnet.graph.draft import OFF
+from p2pnet.graph.settings import OFF
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
 from p2pnet.log.permissions import Permissions

@@ -24,7 +24,7 @@ from p2pnet.base.tasks import wait_until_set
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import OFF
+from p2pnet.graph.settings import OFF
 from p2pnet.graph.swarm_defaults import exempt_host
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (

@@ -14,8 +14,8 @@ from functools import lru_cache
 from p2pnet.errors import MalformedError, SpecError
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import PLANNED
 from p2pnet.graph.round_needs import least_memory_bytes, volunteer_needs
+from p2pnet.graph.settings import PLANNED
 from p2pnet.log.community_credits import by_peer, credits_in, current_logs, summed
 from p2pnet.log.history import History
 from p2pnet.records.policy import Policy

@@ -13,7 +13,7 @@ import numpy as np
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.log.new_entries import new_cancellation
 from p2pnet.sim.sample_networks import OWNER_KEY
 from p2pnet.testing.checker import Recording

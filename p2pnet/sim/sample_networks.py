@@ -7,7 +7,7 @@ from functools import lru_cache
 from p2pnet.base.keys import MANIFEST, KeyPair, sha256
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import Draft, Settings, TensorSpec
+from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.v1 import common_pb2, records_pb2
 
 OWNER_KEY = KeyPair.from_seed(sha256(b"owner"))

@@ -18,7 +18,7 @@ from p2pnet.graph.adapters import Adaptation, check_rehearsal, with_adapters
 from p2pnet.graph.community_presets import preset_adaptation, with_planned_steps
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed
-from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
+from p2pnet.graph.settings import PLANNED, WEIGHTS, Settings
 from p2pnet.language.release_memory import release_warning
 from p2pnet.language.weight_format import bytes_to_train, choose_format, free_bytes, hosts_of
 from p2pnet.platforms.paths import has_separator

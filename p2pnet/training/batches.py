@@ -14,7 +14,7 @@ from p2pnet.data.labels import normalize_name, quoted
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import output_name
 from p2pnet.graph.compiled import CompiledGraph, Subgraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.tensors import LOSSY, Array, short_digest, through
 
 PARTS_MAX = 256  # subgraphs in one step

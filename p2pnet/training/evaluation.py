@@ -20,8 +20,8 @@ from p2pnet.data.packing import sample_lengths
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import scores_whole_samples
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.tensors import Array
 from p2pnet.training.batches import inputs_by_name
 from p2pnet.v1 import log_pb2

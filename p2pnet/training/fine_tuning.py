@@ -30,8 +30,8 @@ from p2pnet.graph.adapters import (
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import OFF, PLANNED
 from p2pnet.graph.packable import usual_max_length
+from p2pnet.graph.settings import OFF, PLANNED
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.jobs import DPO

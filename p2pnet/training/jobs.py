@@ -29,8 +29,8 @@ from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageErro
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule, usual_schedule
+from p2pnet.graph.settings import USUAL_BATCH
 from p2pnet.graph.swarm_defaults import is_public_swarm
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.inspection.progress_view import progress_json

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.verification.reputation import CONTRADICTED_MAX, Reputation
 
 Verdicts = dict[str, bool]  # by host: whether it is faulty

@@ -10,8 +10,8 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.attestations import Named, norms_name, parse_name, unpack_norms
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import TARGET
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.entries import EVIDENCE_MAX
 from p2pnet.orchestrator.training.journal import Statement

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from p2pnet.base.keys import short
 from p2pnet.graph.attestations import parse_name
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import TARGET
 from p2pnet.orchestrator.training.journal import Statement, steps_of
 from p2pnet.verification.attempts import TensorOrder, differing
 

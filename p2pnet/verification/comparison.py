@@ -40,8 +40,8 @@ from p2pnet.graph.attestations import (
 )
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Span
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import TARGET
 from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.attestations import DigestRecorder

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 from p2pnet.base.core import keep_latest
-from p2pnet.graph.draft import REPEATED_MIN
+from p2pnet.graph.settings import REPEATED_MIN
 
 HALVED_AFTER = 2  # this many consecutive valid results halve the sampling rate
 # Registered hosts have a lower minimum rate, and start with credit for this many valid results.

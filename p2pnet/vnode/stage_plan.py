@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import cast
 
 from p2pnet.graph.compiled import CompiledGraph, Subgraph
-from p2pnet.graph.draft import OFF
 from p2pnet.graph.packed import SOFT_CAP_KEY, extra_input
+from p2pnet.graph.settings import OFF
 from p2pnet.graph.stages import Stage, part_stage, sums_of
 from p2pnet.hops.tensors import LOSSY
 

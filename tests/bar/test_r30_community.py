@@ -23,7 +23,7 @@ from scale import Scale
 
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.community.migration import migration, succession
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.log import history
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.orchestrator.controller_state import ControllerState

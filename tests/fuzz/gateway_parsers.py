@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from p2pnet.base import keys
 from p2pnet.bootstrap.introduction import MAIN, make_introduction, open_introduction
 from p2pnet.errors import ForgedError, MalformedError, RefusedError
-from p2pnet.graph.draft import TensorSpec
+from p2pnet.graph.settings import TensorSpec
 from p2pnet.hivemind.experts.incoming_calls import COMPRESSIONS, TensorAssembler
 from p2pnet.hivemind.experts.remote_experts import read_schema
 from p2pnet.hivemind.experts.uids import CallError, Expert, Slot

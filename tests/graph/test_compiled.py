@@ -18,8 +18,8 @@ from p2pnet.graph.compiled import (
     is_whole,
 )
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import EXPERTS
 from p2pnet.graph.memory import vnode_bytes
+from p2pnet.graph.settings import EXPERTS
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import stages_of
 from p2pnet.vnode.state import InputGradients

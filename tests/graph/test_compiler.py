@@ -18,8 +18,8 @@ import p2pnet
 from p2pnet.errors import MalformedError, SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length, compile_graph, from_json
-from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.graph.memory import host_bytes, vnode_bytes
+from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.graph.spec import load_spec
 
 DIGITS_PATH = Path(p2pnet.__file__).parent / "data" / "digits.yaml"

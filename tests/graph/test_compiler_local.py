@@ -16,8 +16,8 @@ from p2pnet.errors import MalformedError, SpecError
 from p2pnet.from_torch.models import spec_of, states_of, torch_names
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph, from_json
-from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.graph.memory import vnode_bytes
+from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.graph.spec import load_spec, with_heads
 
 

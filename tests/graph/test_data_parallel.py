@@ -10,7 +10,7 @@ import pytest
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.data_parallel import Span, fold
-from p2pnet.graph.draft import Settings
+from p2pnet.graph.settings import Settings
 
 TREES = {
     1: "0",

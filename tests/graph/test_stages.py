@@ -9,7 +9,7 @@ import pytest
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import Draft, TensorSpec
+from p2pnet.graph.settings import Draft, TensorSpec
 from p2pnet.graph.stages import (
     InputEdge,
     OutputEdge,

@@ -14,7 +14,7 @@ from p2pnet.hivemind.experts.uids import uid_of, uids_of
 # As in hivemind 1.1.12, moe/expert_uid.py.
 HIVEMINDS = re.compile("^(([^.])+)([.](?:[0]|([1-9]([0-9]*))))+$")
 
-# As in p2pnet.graph.draft.
+# As in p2pnet.graph.settings.
 NAMES = st.from_regex(r"[A-Za-z0-9_-][A-Za-z0-9_.-]{0,63}", fullmatch=True)
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from scale import examples
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TensorSpec
+from p2pnet.graph.settings import TensorSpec
 from p2pnet.graph.spec import load_spec
 from p2pnet.hivemind.experts.incoming_calls import COMPRESSIONS, Packed, TensorAssembler
 from p2pnet.hivemind.experts.uids import CallError, Expert, Slot, experts_of

@@ -18,8 +18,8 @@ from small_network import batch, small_graph
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import CancelledByUs, MalformedError
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.round_needs import sent_delta_bytes
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.tensors import Array, compressed, quantize_int8
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.rounds.algorithm import inner_loop

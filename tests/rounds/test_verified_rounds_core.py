@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from p2pnet.graph.draft import ALL, SOME
+from p2pnet.graph.settings import ALL, SOME
 from p2pnet.rounds.swarm.verification import (
     OTHER_RESULT,
     OTHER_ROUNDING,

@@ -7,7 +7,7 @@ import pytest
 from small_network import batch, small_graph
 
 from p2pnet.graph.attestations import gradient_name, output_name, pack_result
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.tensors import Array
 from p2pnet.verification.comparison import (
     Task,

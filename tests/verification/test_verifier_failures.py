@@ -9,7 +9,7 @@ from small_network import small_graph
 
 from p2pnet.base.keys import STEP, short
 from p2pnet.graph.attestations import STEPS_CHARS, output_name
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, Phase

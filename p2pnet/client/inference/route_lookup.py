@@ -14,7 +14,7 @@ from p2pnet.client.inference.stored_network import OnDemand
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TRAIN
+from p2pnet.graph.settings import TRAIN
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 
 FIND_SERVERS_S = 1.0  # interval between lookups of peers that serve the whole network

@@ -8,7 +8,7 @@ from typing import Any
 from p2pnet.base.text import counted
 from p2pnet.community.migration.succession import manifest_of
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import SOME
+from p2pnet.graph.settings import SOME
 from p2pnet.log.history import History
 from p2pnet.records.community import Community
 from p2pnet.records.release_numbers import NumberedRelease

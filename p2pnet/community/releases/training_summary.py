@@ -19,7 +19,7 @@ from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import ALL, OFF
+from p2pnet.graph.settings import ALL, OFF
 from p2pnet.log.history import History
 from p2pnet.log.scores import jobs_before, reward_job, score_of
 from p2pnet.records.dataset_sources import has_source

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from p2pnet.base.units import format_size
-from p2pnet.graph.draft import DTYPE, DTYPE_BYTES, TensorSpec
+from p2pnet.graph.settings import DTYPE, DTYPE_BYTES, TensorSpec
 from p2pnet.hivemind.experts.batching import QUEUED_BYTES_MAX
 from p2pnet.hivemind.experts.uids import CallError, Expert
 

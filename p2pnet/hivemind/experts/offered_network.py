@@ -21,7 +21,7 @@ from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import BatchError, LocalError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import FORWARD_ONLY, TRAIN
+from p2pnet.graph.settings import FORWARD_ONLY, TRAIN
 from p2pnet.hivemind.experts.batching import BATCHES_MAX, BatchQueue
 from p2pnet.hivemind.experts.batching_shell import Batcher, Work
 from p2pnet.hivemind.experts.uids import CallError, Expert, Slot, experts_of

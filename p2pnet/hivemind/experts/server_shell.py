@@ -25,7 +25,7 @@ from hivemind.utils.tensor_descr import BatchTensorDescriptor
 
 from p2pnet.base.redaction import redacted
 from p2pnet.base.units import format_size
-from p2pnet.graph.draft import DTYPE, FORWARD_ONLY
+from p2pnet.graph.settings import DTYPE, FORWARD_ONLY
 from p2pnet.hivemind.experts.calls_shell import FRAME_BYTES_MAX, pack, unpack
 from p2pnet.hivemind.experts.incoming_calls import (
     NONE,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from p2pnet.graph.adapters import ADAPTER_BATCH_MAX
 from p2pnet.graph.catalogue.components import HIVEMIND, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph, allows, is_whole, learns
-from p2pnet.graph.draft import FORWARD_ONLY, GRADIENTS, NO_CALLS, TRAIN, TensorSpec
+from p2pnet.graph.settings import FORWARD_ONLY, GRADIENTS, NO_CALLS, TRAIN, TensorSpec
 
 # Expert uids
 #

@@ -20,7 +20,7 @@ from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, Optimizer
 from p2pnet.graph.compiler import changed, draft_of, from_json
-from p2pnet.graph.draft import FORWARD_ONLY, TRAIN, Settings
+from p2pnet.graph.settings import FORWARD_ONLY, TRAIN, Settings
 from p2pnet.graph.spec import with_access
 from p2pnet.graph.swarm_defaults import inherited_access
 from p2pnet.language.export.base_model import named

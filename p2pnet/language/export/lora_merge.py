@@ -25,7 +25,7 @@ from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import JSON_BYTES_MAX, from_json, packed_as
-from p2pnet.graph.draft import WEIGHTS
+from p2pnet.graph.settings import WEIGHTS
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.stored_pb2 import MergePatch
 from p2pnet.vnode.quantization import BFLOAT16, INT4, INT8, can_quantize, quantize

@@ -10,8 +10,8 @@ import numpy as np
 
 from p2pnet.data.token_samples import IGNORED, Array
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import PACK_TOKENS, POSITIONS
+from p2pnet.graph.settings import TARGET
 from p2pnet.language.data.preferences import Completion
 from p2pnet.language.generation.rollouts import common_prefix
 

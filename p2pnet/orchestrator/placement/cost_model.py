@@ -17,9 +17,9 @@ from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
-from p2pnet.graph.draft import DTYPE, TARGET
 from p2pnet.graph.muon import muon_flops
 from p2pnet.graph.packed import pack_tokens
+from p2pnet.graph.settings import DTYPE, TARGET
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 

@@ -13,9 +13,9 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import default_micro_batches, has_default_split
-from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.memory import headroom_bytes, host_bytes
 from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.graph.settings import USUAL_BATCH
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import HostView, reaches
 from p2pnet.orchestrator.placement.host_memory import (

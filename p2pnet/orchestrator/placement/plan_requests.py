@@ -12,7 +12,7 @@ from typing import Any
 from p2pnet.base.clock import wall_ms
 from p2pnet.errors import MalformedError
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import BATCH_MAX
+from p2pnet.graph.settings import BATCH_MAX
 from p2pnet.hops.peers import MemberView, Peers
 from p2pnet.orchestrator.making_room import displaceable, ids_of, may_displace
 from p2pnet.orchestrator.placement.cost_model import USUAL_SAMPLES, Samples

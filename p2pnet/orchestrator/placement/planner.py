@@ -11,7 +11,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas, others
-from p2pnet.graph.draft import ALL, AUTO, OFF
+from p2pnet.graph.settings import ALL, AUTO, OFF
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.controller_state import primaries

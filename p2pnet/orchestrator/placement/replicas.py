@@ -15,8 +15,8 @@ from functools import partial
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas
-from p2pnet.graph.draft import OFF
 from p2pnet.graph.memory import vnode_bytes
+from p2pnet.graph.settings import OFF
 from p2pnet.orchestrator.placement.cost_model import (
     Distances,
     Forecast,

@@ -17,9 +17,9 @@ from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas
 from p2pnet.graph.default_split import is_splittable, useful_workers, worthwhile_split
-from p2pnet.graph.draft import IN_FLIGHT_MAX, OFF, REPLICAS_MAX
 from p2pnet.graph.memory import vnode_bytes
 from p2pnet.graph.round_needs import least_memory_bytes
+from p2pnet.graph.settings import IN_FLIGHT_MAX, OFF, REPLICAS_MAX
 from p2pnet.graph.swarm_defaults import exempt_host
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose

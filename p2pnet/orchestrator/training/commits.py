@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from p2pnet.base.keys import sha256
 from p2pnet.base.progress import BYTES_PER_S_MIN, TimeoutScale
 from p2pnet.errors import RemoteError
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BUSY, NO_MEMORY, STATE_LOST
 from p2pnet.hops.timings import SAVE_TIMEOUT_S, STORE_TIMEOUT_S, WORKING_S

@@ -10,7 +10,7 @@ import math
 
 from p2pnet.base.core import Tick
 from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.graph.draft import LOCAL
+from p2pnet.graph.settings import LOCAL
 from p2pnet.graph.training_mode import keeps_states, mode_of
 from p2pnet.hops.timings import STEP_STALL_S, WORKING_EVERY_S
 from p2pnet.orchestrator import controller_events as m

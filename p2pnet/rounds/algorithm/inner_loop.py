@@ -24,8 +24,8 @@ from p2pnet.data.packing import pack_sharing
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET, usual_warmup
 from p2pnet.graph.memory import uses_kernels
+from p2pnet.graph.settings import TARGET, usual_warmup
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.hops.tensors import Array

@@ -17,7 +17,7 @@ import numpy as np
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import MATRICES
+from p2pnet.graph.settings import MATRICES
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.rounds.algorithm.buckets import Bucket, TensorOf, buckets_of

@@ -25,7 +25,7 @@ import numpy as np
 from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, per_graph
-from p2pnet.graph.draft import OFF
+from p2pnet.graph.settings import OFF
 from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, packed_bytes
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.rounds.algorithm import update_weights

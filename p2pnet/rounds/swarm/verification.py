@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pnet.graph.attestations import may_compare
-from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
+from p2pnet.graph.settings import UPDATES_VERIFIED_MIN
 from p2pnet.v1 import common_pb2
 from p2pnet.verification.arbiter import Arbiter
 

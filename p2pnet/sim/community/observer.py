@@ -18,7 +18,7 @@ from typing import IO, Any
 from unittest.mock import patch
 
 from p2pnet.base.keys import sha256, short
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.frozen import is_frozen
 from p2pnet.log.history import History

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
 
-from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
+from p2pnet.graph.settings import UPDATES_VERIFIED_MIN
 from p2pnet.records.access import Access
 from p2pnet.rounds.algorithm.assignments import TRAINERS_MAX
 from p2pnet.rounds.community.orchestrator.results import Result

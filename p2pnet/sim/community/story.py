@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.errors import NotFoundError, P2PNetError
-from p2pnet.graph.draft import ALL, SOME
+from p2pnet.graph.settings import ALL, SOME
 from p2pnet.records.keyspace import network_key
 from p2pnet.sim.community.colluders import Tactic
 from p2pnet.sim.community.jobs import MODEL, classifier, language_model

@@ -16,7 +16,7 @@ from unittest.mock import patch
 from p2pnet.base.keys import short
 from p2pnet.community.charters import charter_actions
 from p2pnet.community.policies.service_file import Pin
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import Handler
 from p2pnet.records.charter import Changes

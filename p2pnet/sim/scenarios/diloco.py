@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
-from p2pnet.graph.draft import SOME
+from p2pnet.graph.settings import SOME
 from p2pnet.rounds.planning import sample_shares
 from p2pnet.rounds.swarm.round import (
     Commit,

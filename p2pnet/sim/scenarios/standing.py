@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 
 from p2pnet.errors import UsageError
-from p2pnet.graph.draft import ALL, SOME
+from p2pnet.graph.settings import ALL, SOME
 from p2pnet.sim.community.odds import Rounds
 from p2pnet.sim.scenario import Report, Scenario
 from p2pnet.testing.environment.world import World

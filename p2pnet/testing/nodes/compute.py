@@ -14,7 +14,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.errors import LocalError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Span, fold
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.runner_options import RunnerOptions

@@ -21,7 +21,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.graph.draft import OFF
+from p2pnet.graph.settings import OFF
 from p2pnet.log.entries import placement_of
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.orchestrator.training.journal import open_journal

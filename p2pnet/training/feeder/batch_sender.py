@@ -18,8 +18,8 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.batching import StepBatch
 from p2pnet.errors import BatchError, LocalError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET, TRAIN
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import TARGET, TRAIN
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.refusals import Meaning, meaning

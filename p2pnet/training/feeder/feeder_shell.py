@@ -28,7 +28,7 @@ from p2pnet.errors import (
 )
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import SOME
+from p2pnet.graph.settings import SOME
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.spans import Fields, Tracing

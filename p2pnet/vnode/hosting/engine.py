@@ -11,8 +11,8 @@ from functools import partial
 
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph, Subgraph, allows
-from p2pnet.graph.draft import FORWARD_ONLY, GRADIENTS, TRAIN
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import FORWARD_ONLY, GRADIENTS, TRAIN
 from p2pnet.hops.frames import Request
 from p2pnet.hops.refusals import NOT_GRANTED, bad_request
 from p2pnet.hops.tensors import RAW, Buffer, decode_all, encode, encode_all, packed_bytes

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from p2pnet.base.driver import loop_time
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import is_whole
-from p2pnet.graph.draft import FORWARD_ONLY, TARGET, TRAIN
+from p2pnet.graph.settings import FORWARD_ONLY, TARGET, TRAIN
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import ServedAnswer
 from p2pnet.hops.refusals import BUSY, bad_request

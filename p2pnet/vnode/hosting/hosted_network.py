@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import POSITIONS
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.log.permissions import Permissions, Principal

@@ -17,8 +17,8 @@ from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import OFF
 from p2pnet.graph.memory import KERNEL_BYTES, sharing_key, uses_kernels
+from p2pnet.graph.settings import OFF
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.peers import Peers

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import ResourceError
 from p2pnet.graph.default_split import useful_workers
-from p2pnet.graph.draft import IN_FLIGHT_MAX
 from p2pnet.graph.memory import growth_bytes, worker_bytes
 from p2pnet.graph.packed_memory import activation_bytes
+from p2pnet.graph.settings import IN_FLIGHT_MAX
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.platforms.system import trim_heap
 from p2pnet.vnode.hosting.reservations import Reservations, Use

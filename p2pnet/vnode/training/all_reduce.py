@@ -30,7 +30,7 @@ import numpy as np
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment, Span, covers, fold, is_sum
-from p2pnet.graph.draft import OFF
+from p2pnet.graph.settings import OFF
 from p2pnet.hops.tensors import INT8_BLOCK, RAW, Array, codec_of, through
 from p2pnet.v1 import common_pb2
 

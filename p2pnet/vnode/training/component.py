@@ -25,8 +25,8 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, find_component
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, LOSSES
 from p2pnet.graph.catalogue.shapes import as_int
-from p2pnet.graph.draft import EVERYTHING
 from p2pnet.graph.packed import POSITIONS
+from p2pnet.graph.settings import EVERYTHING
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.layers.buffers import Buffers

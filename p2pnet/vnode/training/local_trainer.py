@@ -15,7 +15,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment, Span, halves
-from p2pnet.graph.draft import OFF, TRAIN
+from p2pnet.graph.settings import OFF, TRAIN
 from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms

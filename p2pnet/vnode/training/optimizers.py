@@ -19,7 +19,7 @@ from torch.optim.sgd import sgd
 
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON, find_optimizer
-from p2pnet.graph.draft import EVERYTHING, MATRICES
+from p2pnet.graph.settings import EVERYTHING, MATRICES
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.training.newton_schulz import orthogonalize
 

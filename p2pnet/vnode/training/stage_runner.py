@@ -22,8 +22,8 @@ from p2pnet.errors import CancelledByUs, LocalError, MalformedError, UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_fillers
-from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import TRAIN
 from p2pnet.graph.stages import stages_of
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array

@@ -32,7 +32,7 @@ import math
 from collections.abc import Sequence
 
 from p2pnet.errors import RefusedError
-from p2pnet.graph.draft import IN_FLIGHT_MAX
+from p2pnet.graph.settings import IN_FLIGHT_MAX
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.vnode.training import step_events as m

@@ -14,8 +14,8 @@ import numpy as np
 
 from p2pnet.errors import MalformedError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import LOCAL
 from p2pnet.graph.packed import POSITIONS
+from p2pnet.graph.settings import LOCAL
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
 from p2pnet.graph.training_mode import keeps_states, mode_of
 from p2pnet.hops.refusals import TOO_LARGE, bad_request

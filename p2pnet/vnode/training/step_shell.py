@@ -20,8 +20,8 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
 from p2pnet.graph.data_parallel import Span
-from p2pnet.graph.draft import OFF
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.settings import OFF
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST, clip

@@ -20,7 +20,7 @@ from scale import SCALE
 from year_story import SLOWER_MAX, Calendar, Year, job_seconds
 
 from benchmarks.community.swarm import Computer
-from p2pnet.graph.draft import ALL, SOME
+from p2pnet.graph.settings import ALL, SOME
 from p2pnet.log import compaction, history, loss_curve
 from p2pnet.rounds.community.orchestrator import verification
 from p2pnet.rounds.community.orchestrator.backoff import Backoff, Backoffs

@@ -16,7 +16,7 @@ import pytest
 from year_community import DAY_S, Club, seldom_polls
 from year_workers import CPUS
 
-from p2pnet.graph.draft import SOME
+from p2pnet.graph.settings import SOME
 from p2pnet.rounds.community.orchestrator.screens import Screens
 from p2pnet.rounds.community.orchestrator.trust import Trust
 from p2pnet.rounds.community.orchestrator.verification import CommunityVerification

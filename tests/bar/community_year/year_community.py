@@ -25,7 +25,7 @@ from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.client.submission import new_manifest
 from p2pnet.community.charters import charter_actions
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
 from p2pnet.log.entries import parse_entry

@@ -11,7 +11,7 @@ from typing import Any
 from year_community import DAY_S, FIRST, HOUR_S, Club, seldom_polls
 from year_workers import CPUS, Software, Worker
 
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.settings import ALL
 from p2pnet.log.jobs import STOPPED
 from p2pnet.orchestrator.controller import RETAIN_AGAIN_S
 from p2pnet.sim.footprint import table_sizes

@@ -24,7 +24,7 @@ from virtual_time import InlineCompute
 from p2pnet.graph.attestations import SHORT_DIGEST_BYTES, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.tensors import Array, digest_of, encode
 from p2pnet.v1 import vnode_pb2

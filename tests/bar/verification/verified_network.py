@@ -14,7 +14,7 @@ from hashlib import blake2b
 from p2pnet.graph.attestations import gradient_name, output_name, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from swarm import Figure, Swarm, until
 
-from p2pnet.graph.draft import IN_FLIGHT_MAX
 from p2pnet.graph.memory import vnode_bytes
+from p2pnet.graph.settings import IN_FLIGHT_MAX
 from p2pnet.graph.spec import load_spec
 
 PARTS = 32  # micro-batches per step

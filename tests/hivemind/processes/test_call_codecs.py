@@ -17,7 +17,7 @@ from hivemind.compression import deserialize_torch_tensor, serialize_torch_tenso
 from p2pnet.hivemind.experts.uids import CallError, Expert, Slot
 from p2pnet.hivemind.experts.incoming_calls import COMPRESSIONS, TensorAssembler, Packed
 from p2pnet.hivemind.experts.calls_shell import pack, unpack
-from p2pnet.graph.draft import TensorSpec
+from p2pnet.graph.settings import TensorSpec
 
 x = np.random.default_rng(0).standard_normal((32, 64), np.float32)
 expert = Expert("a.0", "", True, (Slot("x", TensorSpec((64,))),), (), 32, "forward")

@@ -19,7 +19,7 @@ from hivemind.proto.p2pd_pb2 import RPCError
 from p2pnet.hivemind.experts import server_shell
 from p2pnet.hivemind.experts.uids import CallError, Expert, Slot
 from p2pnet.hivemind.experts.server_shell import ConnectionHandler
-from p2pnet.graph.draft import TensorSpec
+from p2pnet.graph.settings import TensorSpec
 
 class Writer:
     def __init__(self): self.data, self.closed = b"", False

@@ -10,7 +10,7 @@ from split_specs import tagger
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import AUTO, Draft, Settings, TensorSpec
+from p2pnet.graph.settings import AUTO, Draft, Settings, TensorSpec
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.placement.cost_model import HostView, batch_size_of

@@ -9,7 +9,7 @@ import pytest
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import Draft, Settings, TensorSpec
+from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.orchestrator.placement.cost_model import (
     EDGE_NS,
     NEAR_NS,

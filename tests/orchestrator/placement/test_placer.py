@@ -29,8 +29,8 @@ from p2pnet.errors import UsageError
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.graph.memory import headroom_bytes, host_bytes, vnode_bytes
+from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
 from p2pnet.orchestrator.placement.cost_model import HostView, predict

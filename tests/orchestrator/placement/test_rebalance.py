@@ -14,8 +14,8 @@ from scale import Scale
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.graph.memory import vnode_bytes
+from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.orchestrator.placement.placer import place
 from p2pnet.orchestrator.placement.rebalance import HOUR_S, Hysteresis, Rebalancer, improve

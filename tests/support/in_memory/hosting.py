@@ -15,7 +15,7 @@ from memory_wire import keypair_of
 
 from p2pnet.base import keys
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.tensors import Array, Buffer, digest_of, encode
 from p2pnet.log.entries import placement_of
 from p2pnet.records.manifest import network_id_of

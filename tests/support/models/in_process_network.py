@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.components import draw_seed
 from p2pnet.vnode.state import decode_state, weights_of

@@ -31,8 +31,8 @@ from small_network import batch, plain, small_graph
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import ACCEPTANCE, sha256, verify
 from p2pnet.errors import RefusedError
-from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.graph.memory import vnode_bytes
+from p2pnet.graph.settings import BATCH_MAX
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.record import ALLOCATION, make_record
 from p2pnet.storage.retention import UNNAMED_KEPT_S

@@ -15,7 +15,7 @@ from memory_wire import PendingCall
 from small_network import batch, plain, small_graph, submit, train
 
 from p2pnet.errors import ResourceError
-from p2pnet.graph.draft import BATCH_MAX
+from p2pnet.graph.settings import BATCH_MAX
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 from p2pnet.vnode.training import step_events

@@ -19,7 +19,7 @@ from small_network import plain, plain_output, small_graph, submit, train
 from p2pnet.client.inference import batched as client
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
-from p2pnet.graph.draft import BATCH_MAX
+from p2pnet.graph.settings import BATCH_MAX
 from p2pnet.hops import tensors
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.hops.tensors import Array, Buffer, decode, encode

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.settings import TARGET
 from p2pnet.graph.stages import stages_of
 from p2pnet.v1 import common_pb2 as pb
 from p2pnet.vnode.training.step import StepCore

@@ -21,8 +21,8 @@ from unordered_compute import Unordered
 from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
 from p2pnet.graph.memory import worker_bytes
+from p2pnet.graph.settings import TARGET
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory

@@ -17,7 +17,7 @@ from shuffled import TERM, Run, Shuffled
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import IN_FLIGHT_MAX, Draft, Settings, TensorSpec
+from p2pnet.graph.settings import IN_FLIGHT_MAX, Draft, Settings, TensorSpec
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
 from p2pnet.testing.nodes.compute import Golden, Hosted, batch_of, initial
 from p2pnet.v1 import common_pb2 as pb

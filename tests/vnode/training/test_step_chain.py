@@ -18,7 +18,7 @@ from torch import nn
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.draft import Draft, Settings, TensorSpec
+from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.hops.tensors import Array, decode, encode
 from p2pnet.vnode.layers.components import init_seed
 from p2pnet.vnode.layers.modules import Add

@@ -21,7 +21,7 @@ import statistics
 from dataclasses import replace
 from enum import Enum, auto
 
-from p2pnet.graph.draft import SOME
+from p2pnet.graph.settings import SOME
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import clip
 from p2pnet.orchestrator.controller_state import ControllerState

@@ -16,7 +16,7 @@ from enum import StrEnum
 from typing import Protocol
 
 from p2pnet.base.core import keep_latest
-from p2pnet.graph.draft import ALL, SOME, UPDATES_VERIFIED_MIN
+from p2pnet.graph.settings import ALL, SOME, UPDATES_VERIFIED_MIN
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.invitations import invitation_in
 from p2pnet.records.policy import Policy

@@ -1,4 +1,4 @@
-"""A spec before compilation: its settings, validation of names, and topological sorting."""
+"""A network's settings with their defaults, and its nodes before compilation."""
 
 from __future__ import annotations
 
