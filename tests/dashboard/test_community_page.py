@@ -471,7 +471,7 @@ def test_a_dropped_table_stays_text_and_a_large_one_is_refused(page: browsers.Pa
     shown = [{"place": "Row 2", "fields": [{"name": "user", "text": TEXT}]}]
     replies = {
         "owner": {"key": A, "upload_bytes_max": 8},
-        "governing/uploads?name=faq.csv": table,
+        "governing/uploads?name=faq.csv&sheet=": table,
         "governing/uploads/preview": {"total": 1, "shown": shown, "readers": TEXT},
     }
     page.set_viewport_size({"width": 320, "height": 640})
