@@ -23,6 +23,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
     VersionError,
+    WorseReleaseError,
     file_errors,
     reraised,
     root_of,
@@ -38,7 +39,7 @@ THEIRS = (
     RolledBackError,
     UnreachableError,
 )
-USERS = (BatchError, SpecError, TooLongError, NotFoundError)
+USERS = (BatchError, SpecError, TooLongError, NotFoundError, WorseReleaseError)
 
 
 def test_every_error_has_one_responsible_party() -> None:

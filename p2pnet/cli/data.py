@@ -411,7 +411,7 @@ def drop(name: str, common: CommonOptions) -> None:
     common.print(row, report_lines(row))
 
 
-@data.command(example="data withdraw club --examples 2,5")
+@data.command(example="data withdraw club --examples 2")
 @click.argument("name", metavar="[NAME]", required=False)
 @click.option(
     "--examples", metavar="N,N",

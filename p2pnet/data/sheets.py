@@ -30,7 +30,7 @@ SHEETS = (".xlsx", ".xlsm", ".xls", ".ods")
 WORKER_MEMORY_MAX = 1 << 30
 WORKER_TIMEOUT_S = 600.0
 _WORKER = "p2pnet.data.workbooks.worker"
-_POLL_S = 0.02
+_WORKER_POLL_S = 0.02
 _AS_CSV = "save the sheet that you need as .csv"
 
 
@@ -135,7 +135,7 @@ def _answer(worker: subprocess.Popen[bytes]) -> Any:
     deadline = time.monotonic() + WORKER_TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(subprocess.TimeoutExpired):
-            output, _ = worker.communicate(timeout=_POLL_S)
+            output, _ = worker.communicate(timeout=_WORKER_POLL_S)
             if worker.returncode:
                 raise MalformedError(f"its reader has ended unexpectedly: try again, or {_AS_CSV}")
             return json.loads(output)

@@ -3,8 +3,8 @@
     python tests/wire/breaking.py            checks proto/ against tests/wire/v1.json
     python tests/wire/breaking.py --accept   writes v1.json, after an addition
 
-Fields, enum values and methods may be added. A field's number, type, label and name must never
-change, and nothing may be removed (protobuf.dev, "Updating A Message Type").
+Within a protocol version, fields, enum values and methods may only be added (protobuf.dev,
+"Updating A Message Type"). Stored messages keep their fields' numbers and types in every version.
 """
 
 from __future__ import annotations

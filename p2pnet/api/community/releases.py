@@ -162,9 +162,10 @@ class ReleaseMethods(CharterMethods):
             raise UsageError(
                 f"a release is of a step from 1 on, 'best', 'latest' or 'v1', not {step!r}"
             )
-        work = releases.release(
-            session, me, trained, step, access, name, as_list(allow), state.charter_id
-        )
+        if not name:
+            check = release_pruning.check_not_pruned(session, state.charter_id, trained, step)
+            await with_timeout(check)
+        work = releases.release(session, me, trained, step, access, name, as_list(allow))
         with working("storing and verifying the release's weights"):
             release = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         await self.apply_charter(release.network_id, state.charter_id)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psutil
 
-from p2pnet.base.datadir import DataDir, DataDirInUseError
+from p2pnet.base.datadir import SHARED_DIRECTORY_ADVICE, DataDir, DataDirInUseError
 from p2pnet.base.progress import ProgressDeadline
 from p2pnet.base.waits import working
 from p2pnet.cli.options import query
@@ -37,9 +37,8 @@ def stop_node(data_dir: Path) -> None:
             deadline.advance_to(now := time.monotonic(), cpu_s or 0.0)
             if deadline.is_expired(now) or now > began + STOP_S_MAX:
                 which = "its process" if process is None else f"the process {process.pid}"
-                raise ResourceError(
-                    f"the node in {data_dir} does not stop: end {which}, and then go on"
-                )
+                advice = ", and then go on" if is_asked else f"; {SHARED_DIRECTORY_ADVICE}"
+                raise ResourceError(f"the node in {data_dir} does not stop: end {which}{advice}")
             if not is_asked and (reply := _ask_to_leave(data_dir)) is not None:
                 is_asked, process = True, _process_of(reply)
             time.sleep(POLL_S)

@@ -21,7 +21,6 @@ from p2pnet.client.release_checks import (
     frozen_graph,
 )
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.community.releases.release_pruning import check_not_pruned
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ForgedError, NotFoundError, UsageError
 from p2pnet.graph.adapters import adapters_of
@@ -58,7 +57,6 @@ async def release(
     access: Mapping[str, object],
     name: str = "",
     allow: Sequence[str] = (),
-    charter_id: str = "",
 ) -> Release:
     """Creates a frozen network from the weights committed at a step, unless it already exists.
 
@@ -69,7 +67,6 @@ async def release(
         access: who may use the release, as in a spec.
         name: by default the network's name plus `-STEP`.
         allow: the peers that may orchestrate it; by default those that may orchestrate `network`.
-        charter_id: whose pruned releases are made again only under a given `name`.
 
     Raises:
         NotFoundError: peers no longer keep that commit. The message lists those that they keep.
@@ -86,8 +83,6 @@ async def release(
         made.score.CopyFrom(score)
     made.unverified_updates = await _review_unverified(session, network, step)
     inherited = await inheritance_from(session, network, "released", step)
-    if charter_id and not is_named:
-        await check_not_pruned(session, charter_id, network, step)
     taken = f"there is another network {name!r} already: choose another name with --as"
     if (known := await session.look_up(name)) is not None:
         made.network_id, made.content = known.network_id, _content(known)

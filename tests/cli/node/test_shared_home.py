@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from p2pnet.base.datadir import DataDir, DataDirInUseError
 from p2pnet.cli import cli
+from p2pnet.cli.node import stopping
 from p2pnet.cli.node.invitation import accept_invitation
 
 ADVICE = "give each a data dir on its own disk"
@@ -28,5 +29,6 @@ def test_an_invitation_is_not_passed_to_another_machine(shared, may_be_running):
 
 
 @pytest.mark.parametrize("command", ["status", "leave", "members"])
-def test_other_commands_give_the_same_advice(shared, command):
+def test_other_commands_give_the_same_advice(shared, command, monkeypatch):
+    monkeypatch.setattr(stopping, "DRAIN_WAIT_S", 0.0)  # a node that is stopping may not answer
     assert ADVICE in str(CliRunner().invoke(cli, [command, "--data-dir", str(shared)]).exception)
