@@ -76,7 +76,6 @@ async def release(
     status = await session.status(network)
     graph = from_json(status.graph)
     _, states = await committed(session, network, graph, step or None)
-    is_named = bool(name)
     name, allow = name or f"{network.name}-{step}", sorted(set(allow)) or _orchestrators(network)
     made = Release(name=name, step=step, of=network.network_id)
     if community_of(network.manifest) and (score := await _score(session, network, graph, step)):
