@@ -21,7 +21,7 @@ from p2pnet.language.feedback.withdrawing import Withdrawer
 from p2pnet.records.dataset_sources import copies_of, has_source
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.member_keys import resolve
-from p2pnet.records.withdrawals import has_name_of, was_usable
+from p2pnet.records.withdrawals import has_name_of, predecessors, was_usable
 from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,14 @@ async def withdraw(
     elif examples is None:
         await withdrawer.whole(withdrawer.versions_of(_named(withdrawer, name, author)))
     else:
-        await withdrawer.numbered_examples(_named(withdrawer, name, author), examples)
+        entry = _named(withdrawer, name, author)
+        if name != entry.dataset_id and entry.dataset_id in withdrawer.community.replaced.values():
+            # Otherwise a repeated command would delete the examples that have these numbers now.
+            raise UsageError(
+                f"examples of {name} were withdrawn before, so the others have new numbers: see "
+                f"`p2pnet data read {entry.dataset_id}`, and give that id instead of the name"
+            )
+        await withdrawer.numbered_examples(entry, examples)
     return await report(session, withdrawer.to_json())
 
 
@@ -98,7 +105,8 @@ async def report(session: Session, done: Mapping[str, Any]) -> dict[str, Any]:
             has_name_of(other.about, each) and was_usable(each, other.about) for each in withdrawn
         )
     ]
-    return {**done, "copies": copies, **await what_remains(session, [*withdrawn, *gone])}
+    learned = [*withdrawn, *predecessors(ids, known), *gone]
+    return {**done, "copies": copies, **await what_remains(session, learned)}
 
 
 def report_lines(row: Mapping[str, Any]) -> Iterator[str]:

@@ -31,6 +31,17 @@ def replacements(withdrawals: Iterable[Withdrawal]) -> dict[str, str]:
     return found
 
 
+def predecessors(dataset_ids: Iterable[str], withdrawals: Iterable[Withdrawal]) -> list[Withdrawal]:
+    """The withdrawals of which these datasets have remained. Their datasets had these examples."""
+    by_remainder = {each.remainder: each for each in withdrawals if each.remainder}
+    found = []
+    for name in dataset_ids:
+        while (earlier := by_remainder.pop(name, None)) is not None:
+            found.append(earlier)
+            name = earlier.dataset_id
+    return found
+
+
 def may_contain(dataset_id: str, about: Dataset, withdrawal: Withdrawal) -> bool:
     """Whether a dataset is the withdrawn one, or may have been made from it."""
     if withdrawal.dataset_id in (dataset_id, *(source.dataset_id for source in about.sources)):

@@ -110,9 +110,12 @@ async def test_a_governor_withdraws_for_a_member_and_nobody_else_can(tmp_path: P
         assert (await club.swarm.ask("a", forged)).HasField("refusal")
         assert await trained(club) == ["asbs", "c"]
 
-        await club.ann.withdraw_data("faq", examples=[1], author=eve)
+        row = await club.ann.withdraw_data("faq", examples=[1], author=eve)
+        rest = row["datasets"][0]["remainder"]
+        with pytest.raises(UsageError, match=f"new numbers: see `p2pnet data read {rest}`"):
+            await club.ann.withdraw_data("faq", examples=[1], author=eve)
         assert await trained(club) == ["ab", "c"]
-        await club.eve.withdraw_data("faq", examples=[0])
+        await club.eve.withdraw_data(rest, examples=[0])
         assert await trained(club) == ["b", "c"]
         await club.ann.withdraw_data(author=eve)
         assert [row["name"] for row in await club.ann.datasets()] == ["own"]
@@ -261,10 +264,11 @@ async def test_the_table_is_bounded_but_keeps_the_mix(
     async with community(tmp_path) as club:
         await club.eve.register_data("faq", [A, B, C, SECRET])
         await club.propose(add_data="faq")
+        rest = "faq"
         for _ in range(2):
-            await club.eve.withdraw_data("faq", examples=[0])
+            rest = (await club.eve.withdraw_data(rest, examples=[0]))["datasets"][0]["remainder"]
         with pytest.raises(UsageError, match="withdraw the whole dataset"):
-            await club.eve.withdraw_data("faq", examples=[0])
+            await club.eve.withdraw_data(rest, examples=[0])
         for user in (club.bob, club.ann) * 4:
             await asyncio.sleep(1)
             await user.register_data("noise", [A])

@@ -114,3 +114,17 @@ async def test_listed_network_waits_for_signatures(tmp_path: Path) -> None:
         assert await ann.prune(withdrawn=True) == [
             {"number": None, "name": "lm-adapter", "stays": None}
         ]
+
+
+async def test_they_are_named_for_each_part_that_is_withdrawn(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        published(tmp_path / "model", layers=1)
+        base = await club.founder.import_model(tmp_path / "model", name="lm")
+        facts = [example(f"{word}?", word) for word in ("one", "two", "three")]
+        rest = (await club.bob.register_data("facts", facts))["dataset_id"]
+        await club.founder.propose(add_data=rest)
+        await base.fine_tune(**JOB)
+        for examples in ([0], [0], None):
+            told = await club.bob.withdraw_data(rest, examples=examples)
+            assert told["networks"] == ["lm-adapter"]
+            rest = told["datasets"][0]["remainder"]
