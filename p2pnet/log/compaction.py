@@ -9,7 +9,7 @@ from a replica set back to the same set.
 
 A checkpoint omits lifted and expired verdicts, and all job statements that the state does not
 depend on, so its size is bounded however long the network trains. It keeps what a resumed job has
-*inherited*: the scores and commits of the jobs before it. Stored logs have two other `Format`s.
+*inherited*: the scores and commits of the jobs before it. Stored logs have two more formats.
 """
 
 from __future__ import annotations
