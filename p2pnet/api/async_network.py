@@ -113,7 +113,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             base = self if start is self.info else type(self)(self._client, start)
             model = await with_timeout(BaseModel.of(session, start))
             settings = await resolve(session, model, request, source)
-            tuned = await LanguageModel.adapter(base, **asdict(settings))
+            tuned = await base.adapter(**asdict(settings))
         return tuned, source, request.options_for(await tuned.graph()) | how
 
     async def export(
@@ -159,9 +159,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         has_tokenizer = bool((await self.graph()).tokenizer)
         is_checkpoint = has_tokenizer and suffix not in FILE_SUFFIXES
         if is_checkpoint or suffix == GGUF or await asyncio.to_thread(path.is_dir):
-            written = await LanguageModel._export_checkpoint(
-                self, path, step, merge, weights, progress
-            )
+            written = await self._export_checkpoint(path, step, merge, weights, progress)
         elif merge or weights:
             raise UsageError(
                 "--merge and --weights need an imported model, and a directory or .gguf file: for "
@@ -170,7 +168,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         else:
             written = await self._export_file(path, step)
             if has_tokenizer:
-                await LanguageModel._export_license(self, path)
+                await self._export_license(path)
         if signer is not None:
             await asyncio.to_thread(signer, path)
         return written

@@ -1,6 +1,6 @@
 """The methods of `AsyncNetwork` for language models: generation, export and adapters.
 
-Every client loads this module, so its methods import the rest of the feature when they are called.
+Every client loads this module, so its methods import `p2pnet.language` only when they are called.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`AsyncClient.import_model` (docs/language/import.md).
 
-Every client loads this module, so it imports the rest of the feature only when it is called.
+Every client loads this module, so it imports `p2pnet.language` only when it is called.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Versions that nodes advertise. Idle nodes import this, but not the code that they describe."""
+"""The versions of p2pnet and of its protocol."""
 
 VERSION = "0.7.0"  # of p2pnet, as in pyproject.toml
 # Of gossip, gRPC and the arithmetic of training. Nodes work together only if theirs are equal.

@@ -339,13 +339,12 @@ def _replaced_replies(
     from p2pnet.training.data.community_data import mix_references
     from p2pnet.training.data.preview import replaced_replies
 
-    find = replaced_replies
     with _client_if_needed(common, model, refs) as client:
         if client is None:
-            return asyncio.run(find(None, model, refs, max_length))
+            return asyncio.run(replaced_replies(None, model, refs, max_length))
         opened = model if is_checkpoint(model) else client.network(model).graph
         refs = refs or client.run(mix_references(client.session, "reading"))
-        return client.wait(find(client.session, opened, refs, max_length))
+        return client.wait(replaced_replies(client.session, opened, refs, max_length))
 
 
 def _replaced_lines(rows: list[dict[str, Any]]) -> Iterator[str]:

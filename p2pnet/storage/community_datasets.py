@@ -619,12 +619,19 @@ class CommunityDatasets(DatasetService):
         peers = [peer for peer in community.trusted if peer != me and peer in alive]
         return await call_each(self._swarm, peers, request, SYNC_TIMEOUT_S)
 
+    async def _compare_with_trusted(
+        self, community: Community, known: Sequence[str]
+    ) -> tuple[Community, dict[str, data_pb2.ListDatasetsReply]]:
+        """Like `_ask_trusted`, but applies their withdrawals, also to the community's mix."""
+        replies = await self._ask_trusted(community, self._with_withdrawals(known=known))
+        theirs = (each for reply in replies.values() for each in reply.withdrawals)
+        await self._record(community, theirs)
+        return replace(community, replaced=self._withdrawals.replaced), replies
+
     async def _synchronize(self, community: Community) -> None:
         """Applies the other trusted nodes' tombstones, and copies the datasets that this lacks."""
         known = [name for name in self._kept if self._holds(name)]
-        replies = await self._ask_trusted(community, self._with_withdrawals(known=known))
-        await self._record(community, (each for it in replies.values() for each in it.withdrawals))
-        community = replace(community, replaced=self._withdrawals.replaced)
+        community, replies = await self._compare_with_trusted(community, known)
         for drop in (drop for reply in replies.values() for drop in reply.dropped):
             try:
                 await self._give_up(drop)
@@ -657,9 +664,7 @@ class CommunityDatasets(DatasetService):
         """Offers the datasets to the trusted nodes, and deletes those that most of them hold."""
         if not (names := [name for name in self._statuses if name in self._kept]):
             return
-        replies = await self._ask_trusted(community, self._with_withdrawals(known=names))
-        await self._record(community, (each for it in replies.values() for each in it.withdrawals))
-        community = replace(community, replaced=self._withdrawals.replaced)
+        community, replies = await self._compare_with_trusted(community, names)
         held = {peer: {each.dataset_id for each in replies[peer].statuses} for peer in replies}
         dropped = {open_drop(drop)[0] for reply in replies.values() for drop in reply.dropped}
         for name in names:

@@ -186,8 +186,7 @@ class RoundReplayer(Replayer):
             reference = await self.all_states(
                 Commit(job.reference.step, job.reference.states), outer_step.trained(self.graph)
             )
-        load = load_objective
-        objective = await load(self.graph, job.begin, reference, download)
+        objective = await load_objective(self.graph, job.begin, reference, download)
         await self._inner_loop.check(objective)
         return objective
 
