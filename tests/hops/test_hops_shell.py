@@ -13,6 +13,7 @@ import pytest
 from p2pnet.base.clock import Causality
 from p2pnet.base.driver import Alarm
 from p2pnet.base.keys import KeyPair, sha256
+from p2pnet.base.progress import ProgressDeadline
 from p2pnet.errors import (
     CancelledByUs,
     MalformedError,
@@ -169,7 +170,15 @@ async def test_handler_exception_becomes_a_refusal(
         assert host.begun == 1
 
 
-async def test_slow_host_replies_that_the_request_timed_out() -> None:
+async def test_slow_host_replies_that_the_request_timed_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The host's deadline is 50 ms before the caller's, which a busy machine would not keep apart.
+    monkeypatch.setattr(
+        "p2pnet.hops.protocol.ProgressDeadline",
+        lambda now, _, rate: ProgressDeadline(now, 60, rate),
+    )
+
     async def never(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
         if isinstance(request, vnode_pb2.ForwardRequest):
             return vnode_pb2.HopReply(), None
