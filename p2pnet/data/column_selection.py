@@ -27,7 +27,8 @@ class Selection:
     in order; () for all others. `needs_labels`: if False, the table may lack a label column.
     `is_task`: whether a language model learns it as a task; None if its replies decide that.
     `sheet`: of a workbook; "" for the first that has the columns. It selects no column, so it does
-    not count in comparisons.
+    not count in comparisons. `has_names`: if False, the first row is data, and the columns are
+    named A, B and so on.
     """
 
     label: str = ""
@@ -35,6 +36,7 @@ class Selection:
     needs_labels: bool = True
     is_task: bool | None = None
     sheet: str = field(default="", compare=False)
+    has_names: bool = True
 
 
 ALL_COLUMNS = Selection()

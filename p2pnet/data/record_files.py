@@ -316,9 +316,9 @@ def _csv_reader(lines: Iterable[str], **dialect: Any) -> Any:
 
 
 def _separator_of(header: str) -> str:
-    """Beside bare semicolons or tabs, a comma before a space belongs to a column's name."""
+    """Beside bare semicolons or tabs, a comma before a space or between digits is a cell's."""
     if re.search(r"[;\t]\S", header):
-        header = header.replace(", ", "")
+        header = re.sub(r", |\d,\d", "", header)
     return max(",;\t|", key=header.count)
 
 

@@ -6,7 +6,7 @@
 
 After `#` come the label column, the feature or text columns, a workbook's sheet, the file's
 SHA-256, and a dataset's config and split. `task=yes` or `task=no` says whether a language model
-learns a table as a task.
+learns a table as a task, and `header=no` that its first row is data.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from p2pnet.v1.records_pb2 import Source
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
-_KEYS = "sha256|label|columns|sheet|config|split|task"
+_KEYS = "sha256|label|columns|sheet|header|config|split|task"
 _WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
 # A reference: "text:", a place, and a selection.
 _SOURCE = re.compile(
@@ -72,17 +72,21 @@ def parse_reference(ref: str) -> Reference:
         return Reference(ref, rows)
     wanted = dict(part.split("=", 1) for part in re.split("[#&]", match[2]) if part)
     columns = tuple(unquote(name) for name in wanted.get("columns", "").split(",") if name)
-    if (task := wanted.get("task")) not in (None, "yes", "no"):
-        raise UsageError(f"{public_source(ref)}: write task=yes or task=no")
-    is_task = None if task is None else task == "yes"
+    for key in ("task", "header"):
+        if wanted.get(key) not in (None, "yes", "no"):
+            raise UsageError(f"{public_source(ref)}: write {key}=yes or {key}=no")
+    is_task = wanted["task"] == "yes" if "task" in wanted else None
+    has_names = wanted.get("header") != "no"
     label, sheet, config, split = (
         unquote(wanted.get(key, "")) for key in ("label", "sheet", "config", "split")
     )
-    choice = Selection(label, columns, is_task=is_task, sheet=sheet)
+    choice = Selection(label, columns, is_task=is_task, sheet=sheet, has_names=has_names)
     return Reference(match[1], rows, wanted.get("sha256", ""), choice, config, split)
 
 
-def with_choice(ref: str, label: str = "", columns: Sequence[str] = (), sheet: str = "") -> str:
+def with_choice(
+    ref: str, label: str = "", columns: Sequence[str] = (), sheet: str = "", has_names: bool = True
+) -> str:
     """Adds a selection of table columns, and of their sheet, to a reference."""
     place, _ = rows_of(share_of(ref)[0])
     known = parse_reference(re.sub("[#&]weight=[^#&]*", "", place))
@@ -91,6 +95,7 @@ def with_choice(ref: str, label: str = "", columns: Sequence[str] = (), sheet: s
     wanted = [f"label={quote(label)}"] if label else []
     wanted += [f"columns={','.join(map(quote, columns))}"] if columns else []
     wanted += [f"sheet={quote(sheet)}"] if sheet else []
+    wanted += [] if has_names else ["header=no"]
     if not wanted:
         return ref
     mark = "#" if known.place == place else "&"

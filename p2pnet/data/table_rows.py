@@ -34,7 +34,7 @@ from p2pnet.data.record_files import (
     parquet_records,
     plain_suffix,
 )
-from p2pnet.data.sheets import SHEETS, Cell, Sheet, read_sheets
+from p2pnet.data.sheets import SHEETS, Cell, Sheet, column_letters, read_sheets
 from p2pnet.errors import UsageError
 
 log = logging.getLogger(__name__)
@@ -66,6 +66,7 @@ class Table:
         is_header: recognizes the header instead, if more is known about the rows. Then `wanted`
             only chooses among a workbook's sheets.
         sheet: chooses among them instead.
+        has_names: if False, the first row below any title is data, and the columns get letters.
 
     Attributes:
         columns: their names; of JSON, the keys of the first rows.
@@ -81,6 +82,7 @@ class Table:
         wanted: Sequence[str] = (),
         is_header: IsHeader | None = None,
         sheet: str = "",
+        has_names: bool = True,
     ) -> None:
         self._path, self.name, self._suffix = path, name or str(path), plain_suffix(path)
         self._sheet: Sheet | None = None
@@ -88,11 +90,11 @@ class Table:
         self.share_read, self.separator, self.sheet, self.sheets = 0.0, ",", "", list[str]()
         self.has_header = self._suffix in (*CSV, *SHEETS)
         if self._suffix in SHEETS:
-            self._choose_sheet(sheet, wanted)
+            self._choose_sheet(sheet, wanted if has_names else ())
         elif sheet:
             raise UsageError(f"{self.name} is not a workbook: leave out sheet=")
         if self.has_header:
-            self.header = self._find_header(wanted, is_header)
+            self.header = self._find_header(wanted, is_header) if has_names else self._letters()
             self.columns = [column for column in self.header.numbered_names() if column]
             self.separator = self.header.separator
         elif self._suffix in TABLE_ROW_SUFFIXES:
@@ -212,6 +214,18 @@ class Table:
                     check_line(file.read(_START_CHARS), 1)
         raise UsageError(f"{self.name} needs a first line with the columns' names")
 
+    def _letters(self) -> Header:
+        """A header above the first row, with the letters that a spreadsheet program shows."""
+        first = self._find_header((), _is_no_title)
+        if sheet := self._sheet:
+            numbers, lines = sheet.columns, 1
+        else:
+            numbers = list(range(1, len(first.headings) + 1))
+            lines = 1 + "".join(first.headings).count("\n")
+        letters, hidden = list(map(column_letters, numbers)), self.hidden_columns()
+        names = ["" if at in hidden else letter for at, letter in enumerate(letters)]
+        return first._replace(line=first.line - lines, names=names, headings=letters)
+
 
 def _has_all(wanted: Sequence[str]) -> IsHeader:
     keys = {column_key(name) for name in wanted if name}
@@ -224,6 +238,10 @@ def _fits_rows_below(names: list[str], below: list[list[str]]) -> bool:
     if not row_width(below[0]) and _are_names(following) and not _are_names(names):
         return False
     return sum(map(bool, names)) > 1 and 0 < row_width(following) <= row_width(names)
+
+
+def _is_no_title(cells: list[str], below: list[list[str]]) -> bool:
+    return any(cells) and (sum(map(bool, cells)) > 1 or max(map(row_width, below)) <= 1)
 
 
 def _are_names(cells: list[str]) -> bool:

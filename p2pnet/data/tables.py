@@ -61,9 +61,8 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
         return _parquet(path, file, choice)
     if path.stat().st_size > TEXT_BYTES_MAX:
         raise UsageError(f"{path} has over {TEXT_BYTES_MAX >> 30} GiB: save it as .npz")
-    table = Table(
-        path, "", (*choice.columns, choice.label), partial(_is_header, choice), choice.sheet
-    )
+    wanted = (*choice.columns, choice.label)
+    table = Table(path, "", wanted, partial(_is_header, choice), choice.sheet, choice.has_names)
     header = table.header.names
     names = unique_names([normalize_name(name) for name in header[: row_width(header)]])
     rows = _rows(table, len(names))

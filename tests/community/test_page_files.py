@@ -34,7 +34,7 @@ async def test_a_contribution_has_what_its_preview_showed(tmp_path: Path) -> Non
                 (folder / "form.csv").write_text(FORM)
             values = {"upload": upload, "file": "form.csv", "inputs": [ASKED], "reply": "Reply"}
             action = actions.Contribute.model_validate(values, context=files)
-            shown = spreadsheets.preview(action.path(), [ASKED], "Reply")["shown"]
+            shown = spreadsheets.preview(action.path(), action.choice())["shown"]
             assert (await action.run(club.ann))["samples"] == 2
             assert not folder.exists()
         (waiting,) = await waiting_datasets(session)  # although it is a governor's

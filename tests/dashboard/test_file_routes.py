@@ -13,6 +13,8 @@ from dashboard_server import bearer, on_asyncio, served
 
 from p2pnet.dashboard.governing import spreadsheets
 from p2pnet.dashboard.governing.files import FOLDER_KEPT_S, TemporaryFolders
+from p2pnet.data.column_selection import Selection
+from p2pnet.data.references import parse_reference, with_choice
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.records.policy import SWARM_POLICY
 
@@ -83,6 +85,33 @@ async def test_a_preview_reads_only_its_upload_and_shares_nothing(
     assert not list(temporary.iterdir())
 
 
+@pytest.mark.parametrize(
+    ("text", "has_names", "chosen"),
+    [
+        ("Nr;Frage;Antwort;Notiz|1;Wann?;Montags;Kim schuldet uns noch Geld", True, []),
+        ("Frage;Antwort;Notiz|Wann?;2027-01-05;Kim schuldet uns noch Geld", True, []),
+        ("Question,Answer,Note|When?,Mondays,Kim still owes us money", True, []),
+        ("text,label,category|Late again,bad,post", True, []),
+        ("Room,Use|417,Storage", True, []),
+        ("id,text,label|1,Late again,bad", True, ["text", "label"]),
+        ("Antwort;Frage|Montags;Wann?", True, ["Frage", "Antwort"]),
+        ("Asked what?,And then?|When?,Mondays", True, ["Asked what?", "And then?"]),
+        ("What did you ask?,Answer|When?,Mondays", True, ["What did you ask?", "Answer"]),
+        ("When?,On Mondays.|Where?,In the attic.", False, ["A", "B"]),
+        ('Our FAQ||"When,|and where?",Mondays|Who?,Kim', False, ["A", "B"]),
+        ("Tea;3,50|Coffee;4", False, []),
+    ],
+)  # fmt: skip
+def test_only_what_is_certain_is_preselected(tmp_path, text, has_names, chosen) -> None:
+    (file := tmp_path / "faq.csv").write_text(text.replace("|", "\n"))
+    found = spreadsheets.describe(file)
+    assert found["has_names"] == has_names
+    assert list(filter(None, [*found["inputs"], found["reply"]])) == chosen
+    if not has_names:
+        choice = parse_reference(with_choice("faq.csv", "B", ["A"], has_names=False)).choice
+        assert spreadsheets.preview(file, choice)["total"] == 2
+
+
 @on_asyncio
 async def test_a_workbook_is_read_below_its_title(tmp_path, temporary, monkeypatch) -> None:
     book = pytest.importorskip("openpyxl").Workbook()
@@ -93,10 +122,10 @@ async def test_a_workbook_is_read_below_its_title(tmp_path, temporary, monkeypat
         path = "/governing/uploads?name=rooms.xlsx"
         reply = await http.post(path, headers=bearer(token), data=file.read_bytes())
         assert (await reply.json())["columns"] == ["Floor", "Who", "Room"]
-    found = spreadsheets.preview(file, ["Who"], "Room")
+    found = spreadsheets.preview(file, Selection("Room", ("Who",)))
     assert [each["text"] for each in found["shown"][0]["fields"]] == ["Mira Okafor", "417"]
     with pytest.raises(UsageError, match="only numbers"):
-        spreadsheets.preview(file, ["Floor"], "Room")
+        spreadsheets.preview(file, Selection("Room", ("Floor",)))
 
 
 @on_asyncio

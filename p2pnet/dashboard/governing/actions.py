@@ -22,6 +22,7 @@ from p2pnet.dashboard import community_view
 from p2pnet.dashboard.governing.comparison_view import comparison_of
 from p2pnet.dashboard.governing.files import Files
 from p2pnet.dashboard.local_view import pick
+from p2pnet.data.column_selection import Selection
 from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.data.references import with_choice
 from p2pnet.errors import WorseReleaseError
@@ -204,14 +205,13 @@ class Contribute(FileAction):
     inputs: Annotated[tuple[Column, ...], Field(min_length=1, max_length=200)]
     reply: Column
     sheet: Text = ""
+    has_names: bool = True
 
     def command(self) -> list[str]:
-        chosen = with_choice(self.file, self.reply, self.inputs, self.sheet)
-        return ["data", "register", chosen, "--name", self._name()]
+        return ["data", "register", self._reference(self.file), "--name", self._name()]
 
     async def run(self, client: AsyncClient) -> Result:
-        chosen = with_choice(str(self.path()), self.reply, self.inputs, self.sheet)
-        data = await cancellable(TrainingData, chosen)
+        data = await cancellable(TrainingData, self._reference(str(self.path())))
         dataset = await data.register(
             client.session, client.owner(), self._name(), is_from_page=True
         )
@@ -221,6 +221,13 @@ class Contribute(FileAction):
     def path(self) -> Path:
         """The uploaded file; raises NotFoundError."""
         return self._files.uploads.file(self.upload, self.file)
+
+    def choice(self) -> Selection:
+        """What is read of that file."""
+        return Selection(self.reply, self.inputs, sheet=self.sheet, has_names=self.has_names)
+
+    def _reference(self, file: str) -> str:
+        return with_choice(file, self.reply, self.inputs, self.sheet, self.has_names)
 
     def _name(self) -> str:
         return f"upload-{Path(self.file).stem}-{self.upload[:6]}"

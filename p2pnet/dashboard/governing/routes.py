@@ -125,17 +125,17 @@ class GoverningRoutes:
         return web.json_response({}, status=202)
 
     async def upload(self, request: web.Request) -> web.Response:
-        """POST /uploads?name=FILE&sheet=NAME, with a spreadsheet, which stays on this machine."""
+        """POST /uploads?name=FILE&sheet=NAME&header=no, with a table, which stays here."""
         name, sheet = request.query.get("name", ""), request.query.get("sheet", "")
-        found = await spreadsheets.receive(self._files.uploads, name, sheet, request.content)
+        has_names = {"yes": True, "no": False}.get(request.query.get("header", ""))
+        uploads = self._files.uploads
+        found = await spreadsheets.receive(uploads, name, request.content, sheet, has_names)
         return web.json_response(found)
 
     async def preview(self, request: web.Request) -> web.Response:
         """POST /uploads/preview: what the action `contribute` would share, given its values."""
         chosen = Contribute.model_validate_json(await request.read(), context=self._files)
-        found = await cancellable(
-            spreadsheets.preview, chosen.path(), chosen.inputs, chosen.reply, chosen.sheet
-        )
+        found = await cancellable(spreadsheets.preview, chosen.path(), chosen.choice())
         return web.json_response(found | {"readers": await who_reads(self._client.session)})
 
     async def _read(self, request: web.Request) -> tuple[Action, dict[str, Any]]:

@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import unicodedata
-from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path, PurePosixPath
@@ -17,24 +16,25 @@ from aiohttp import StreamReader
 from p2pnet.base.tasks import cancellable, check_cancelled
 from p2pnet.base.units import format_size
 from p2pnet.dashboard.governing.files import SPREADSHEET_BYTES_MAX, TemporaryFolders
+from p2pnet.dashboard.governing.preselection import certain_columns, starts_with_example
 from p2pnet.dashboard.record_view import fields_json
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.references import Reference
 from p2pnet.data.table_rows import FIRST_ROWS, TABLE_ROW_SUFFIXES, Table
 from p2pnet.errors import UsageError, file_errors
-from p2pnet.language.data.columns import Columns, guess_columns
 from p2pnet.language.data.table_records import has_text_inputs, open_table, table_names
 
 SPREADSHEET_COLUMNS_MAX = 200
 SPREADSHEET_IDLE_S = 60.0
 PREVIEWED_ROWS = 5
 _STEM_CHARS_MAX = 40
+_CELL_CHARS_SHOWN = 40
 
 
 async def receive(
-    folders: TemporaryFolders, name: str, sheet: str, body: StreamReader
+    folders: TemporaryFolders, name: str, body: StreamReader, sheet: str, has_names: bool | None
 ) -> dict[str, Any]:
-    """Stores a file. Returns its columns, with a guess of the inputs and the reply.
+    """Stores a file, and returns what `describe` finds.
 
     Raises:
         UsageError: it is too large, or is not a table. Nothing is kept then.
@@ -42,7 +42,8 @@ async def receive(
     name = _file_name(name)
     with folders.new() as (upload, folder):
         await _write(folder / name, body)
-        return {"upload": upload, "file": name} | await cancellable(describe, folder / name, sheet)
+        found = await cancellable(describe, folder / name, sheet, has_names)
+        return {"upload": upload, "file": name} | found
 
 
 def _file_name(given: str) -> str:
@@ -68,19 +69,24 @@ async def _write(path: Path, body: StreamReader) -> None:
         await asyncio.to_thread(path.write_bytes, data)
 
 
-def describe(path: Path, sheet: str = "") -> dict[str, Any]:
+def describe(path: Path, sheet: str = "", has_names: bool | None = None) -> dict[str, Any]:
     """The columns of a table or of one of its sheets. Blocks, and raises UsageError.
 
-    Unless a sheet is named, it is the first with examples.
+    Unless a sheet is named, it is the first with examples. Unless `has_names` is given, the first
+    row's form decides that.
     """
-    table = Table(path, path.name, sheet=sheet)
-    for other in () if sheet else table.sheets:
+    for other in () if sheet else Table(path, path.name).sheets:
         with suppress(UsageError):
-            return _columns(Table(path, path.name, sheet=other))
-    return _columns(table)
+            return _describe_sheet(path, other, has_names)
+    return _describe_sheet(path, sheet, has_names)
 
 
-def _columns(table: Table) -> dict[str, Any]:
+def _describe_sheet(path: Path, sheet: str, has_names: bool | None) -> dict[str, Any]:
+    table = Table(path, path.name, sheet=sheet)
+    if has_names is None:
+        has_names = not starts_with_example(table)
+    if not has_names and table.has_header:
+        table = Table(path, path.name, sheet=sheet, has_names=False)
     if len(table.columns) > SPREADSHEET_COLUMNS_MAX:
         raise UsageError(
             f"this table has over {SPREADSHEET_COLUMNS_MAX} columns: delete those that you do "
@@ -92,15 +98,23 @@ def _columns(table: Table) -> dict[str, Any]:
             "this table needs a column of inputs and one of replies, with their names in the "
             "first row and the examples below"
         )
-    guess = guess_columns(rows) or Columns(())
-    sheets = {"sheet": table.sheet, "sheets": table.sheets, "hidden_rows": table.hidden_rows()}
-    found = {"columns": table.columns, "inputs": guess.inputs, "reply": guess.reply}
-    return found | sheets if table.sheet else found
+    chosen = certain_columns(rows)
+    found: dict[str, Any] = {
+        "columns": table.columns,
+        "inputs": chosen.inputs,
+        "reply": chosen.reply,
+    }
+    if table.has_header:
+        found["has_names"] = has_names
+    if table.sheet:
+        found |= {"sheet": table.sheet, "sheets": table.sheets, "hidden_rows": table.hidden_rows()}
+    if table.has_header and not has_names:  # a letter alone says nothing
+        found["first_cells"] = {name: cell[:_CELL_CHARS_SHOWN] for name, cell in rows[0].items()}
+    return found
 
 
-def preview(path: Path, inputs: Sequence[str], reply: str, sheet: str = "") -> dict[str, Any]:
+def preview(path: Path, choice: Selection) -> dict[str, Any]:
     """Reads the rows as registering them will. Blocks, and raises UsageError."""
-    choice = Selection(reply, tuple(inputs), sheet=sheet)
     chosen = Reference(path.name, choice=choice, files={path.name: path})
     source = open_table(chosen)
     if source is None or not has_text_inputs(chosen):

@@ -53,7 +53,7 @@ async function open([file, ...others]) {
   if (!file) return;
   table = null;
   setText($("upload-title"), `Contribute ${file.name}`);
-  $("upload-columns").hidden = $("upload-sheets").hidden = true;
+  $("upload-columns").hidden = $("upload-sheets").hidden = $("upload-header").hidden = true;
   if (!$("upload").open) $("upload").showModal();
   if (others.length) return refuse("drop one file at a time");
   // A browser may not show the node's refusal before it has sent everything.
@@ -63,20 +63,23 @@ async function open([file, ...others]) {
   const isReadable = await file.slice(0, 1).arrayBuffer().then(() => true, () => false);
   if (!isReadable) return refuse("this is a folder, or cannot be read: choose a file");
   chosenFile = file;
-  describe("");
+  describe({sheet: ""});
 }
 
-/** Offers the columns of the file, or of one of its sheets. */
-async function describe(sheet) {
+/** Offers the columns of the file, or of one `sheet`. Without `header`, the node decides whether there is one. */
+async function describe(choice) {
   table = null;
   $("upload-columns").hidden = true;
-  const described = await post(`uploads?${new URLSearchParams({name: chosenFile.name, sheet})}`, chosenFile, "Reading the file…");
+  const described = await post(`uploads?${new URLSearchParams({name: chosenFile.name, ...choice})}`, chosenFile, "Reading the file…");
   if (!described) return;
   table = {sheet: "", sheets: [], ...described};
   $("upload-sheet").replaceChildren(...table.sheets.map(name => new Option(visible(name), name, false, name == table.sheet)));
   $("upload-sheets").hidden = table.sheets.length < 2;
-  $("upload-inputs").replaceChildren(...table.columns.map(value => option({type: "checkbox", value, checked: table.inputs.includes(value)}, visible(value))));
-  $("upload-reply").replaceChildren(new Option("Choose…", ""), ...table.columns.map(column => new Option(visible(column), column, false, column == table.reply)));
+  $("upload-header").hidden = !("has_names" in table);
+  $("upload-has-names").checked = table.has_names;
+  const labelOf = column => visible(table.first_cells ? `${column}: ${table.first_cells[column] ?? ""}` : column);
+  $("upload-inputs").replaceChildren(...table.columns.map(value => option({type: "checkbox", value, checked: table.inputs.includes(value)}, labelOf(value))));
+  $("upload-reply").replaceChildren(new Option("Choose…", ""), ...table.columns.map(column => new Option(labelOf(column), column, false, column == table.reply)));
   $("upload-columns").hidden = false;
   preview();
 }
@@ -89,7 +92,7 @@ async function preview() {
   }
   const inputs = boxes.filter(box => box.checked).map(box => box.value);
   if (!reply || !inputs.length) return reset("Choose the columns to see what would be learned.");
-  const values = {upload: table.upload, file: table.file, sheet: table.sheet, inputs, reply};
+  const values = {upload: table.upload, file: table.file, sheet: table.sheet, has_names: table.has_names, inputs, reply};
   const found = await post("uploads/preview", JSON.stringify(values), "Reading the rows…");
   if (!found) return;
   const names = columns => columns.map(column => `“${visible(column)}”`).join(", ");
@@ -125,7 +128,8 @@ function acceptDrops(target) {
   }
 }
 
-$("upload-sheet").onchange = ({target}) => describe(target.value);
+$("upload-sheet").onchange = ({target}) => describe({sheet: target.value});
+$("upload-has-names").onchange = ({target}) => describe({sheet: $("upload-sheet").value, header: target.checked ? "yes" : "no"});
 $("upload-columns").onchange = preview;
 $("upload").onclose = () => { if (!$("upload").open) request.abort(); };
 $("choose-file").onclick = () => $("file").click();

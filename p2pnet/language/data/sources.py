@@ -33,7 +33,7 @@ from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import ARRAY_SUFFIXES as TABLES
 from p2pnet.data.arrays import Array, Samples
-from p2pnet.data.column_selection import ColumnsError
+from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError, Selection
 from p2pnet.data.downloads import URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import normalize_name, quoted
@@ -193,9 +193,14 @@ class RecordFiles(RecordSource):
     """
 
     def __init__(
-        self, name: str, files: Mapping[str, Path], sheet: str = "", *, is_download: bool = False
+        self,
+        name: str,
+        files: Mapping[str, Path],
+        choice: Selection = ALL_COLUMNS,
+        *,
+        is_download: bool = False,
     ) -> None:
-        self._sheet = sheet
+        self._sheet, self._has_names = choice.sheet, choice.has_names
         self.name, self._names, self._paths = name, list(files), list(files.values())
         self._sizes, self.changed = [], dict[str, datetime]()
         for file, path in files.items():
@@ -218,7 +223,8 @@ class RecordFiles(RecordSource):
 
     def identity(self) -> Any:
         with read_errors(Path(self.name)):
-            return [[str(path), file_identity(path), self._sheet] for path in self._paths]
+            files = [[str(path), file_identity(path)] for path in self._paths]
+        return [files, self._sheet, self._has_names]
 
     def _all_rows(self) -> Iterator[Row]:
         done, total = 0, max(1, sum(self._sizes))
@@ -234,7 +240,7 @@ class RecordFiles(RecordSource):
     ) -> Iterator[tuple[Place, Cells]]:
         done, total = 0, max(1, sum(self._sizes))
         for name, path, size in zip(self._names, self._paths, self._sizes, strict=True):
-            table = Table(path, name, wanted, sheet=self._sheet)
+            table = Table(path, name, wanted, sheet=self._sheet, has_names=self._has_names)
             if are_needed and (missing := Columns(tuple(wanted)).missing_in(table.columns)):
                 raise UsageError(f"{name} has no column {missing[0]!r}: leave that file out")
             for unit, number, cells in table.rows(wanted if are_needed else ()):
@@ -253,13 +259,14 @@ def _is_table_row(row: Any) -> bool:
 class _Download(RecordFiles):
     """The records at a URL. `cleanup` deletes the local file."""
 
-    def __init__(self, url: str, path: Path, sheet: str, cleanup: ExitStack) -> None:
+    def __init__(self, url: str, path: Path, choice: Selection, cleanup: ExitStack) -> None:
         weakref.finalize(self, cleanup.close)
-        super().__init__(url, {url: path}, sheet, is_download=True)
+        super().__init__(url, {url: path}, choice, is_download=True)
 
     def identity(self) -> Any:
         with self._paths[0].open("rb") as file:
-            return [self.name, hashlib.file_digest(file, "sha256").hexdigest(), self._sheet]
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+        return [self.name, digest, self._sheet, self._has_names]
 
 
 def open_records(named: Reference) -> RecordSource | None:
@@ -287,19 +294,19 @@ def open_table_files(named: Reference) -> RecordSource | None:
 def _open_files(
     named: Reference, accepts: Callable[[Path], bool], may_accept: Callable[[str], bool]
 ) -> RecordFiles | None:
-    place, sha256, sheet = named.place, named.sha256, named.choice.sheet
+    place, sha256, choice = named.place, named.sha256, named.choice
     if named.files:
         if not accepts(first := next(iter(named.files.values()))):
             return None
         check_digest(first, sha256, place)
-        return RecordFiles(place, named.files, sheet, is_download=named.is_download)
+        return RecordFiles(place, named.files, choice, is_download=named.is_download)
     if place.startswith(URLS) and not is_pattern(place):
         if not may_accept(place):
             return None
         with ExitStack() as stack:
             path = stack.enter_context(downloaded(place))
             check_digest(path, sha256, place)
-            return _Download(place, path, sheet, stack.pop_all()) if accepts(path) else None
+            return _Download(place, path, choice, stack.pop_all()) if accepts(path) else None
     if place.startswith("s3://"):
         if plain_suffix(Path(place)) in JSON:
             raise UsageError(f"{place}: name one file of conversations, or download them first")
@@ -310,12 +317,12 @@ def _open_files(
         paths = _record_files(pattern, accepts)
         if paths and sha256:
             raise UsageError(f"{place}: a SHA-256 can only pin a single file")
-        return RecordFiles(pattern, {str(path): path for path in paths}, sheet) if paths else None
+        return RecordFiles(pattern, {str(path): path for path in paths}, choice) if paths else None
     if not accepts(path):
         return None
     with read_errors(path):
         check_digest(path, sha256, place)
-    return RecordFiles(place, {place: path}, sheet)
+    return RecordFiles(place, {place: path}, choice)
 
 
 def _may_have_records(url: str) -> bool:

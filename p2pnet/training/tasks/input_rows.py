@@ -57,7 +57,8 @@ class InputTable:
         files = _without(output, _files(named, downloads))
         wanted, self._range = named.choice.columns or names.columns, named.rows or slice(None)
         self._tables = [
-            Table(path, name, wanted, sheet=named.choice.sheet) for name, path in files.items()
+            Table(path, name, wanted, sheet=named.choice.sheet, has_names=named.choice.has_names)
+            for name, path in files.items()
         ]
         with read_errors(first := next(iter(files.values()))), first.open("rb") as file:
             check_digest(first, named.sha256, named.place)
