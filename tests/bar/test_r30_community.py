@@ -216,9 +216,13 @@ def the_referee_is_outvoted(original: Any, task: Task) -> Ruling:
     return replace(ruling, outvoted=task.referee) if ruling.faulty else ruling
 
 
-def unless_paused(original: Any, self: CommunityVerification, ruling: Ruling) -> None:
-    is_here = self._roster.ready((ruling.task.update.peer,))
-    original(self, ruling if is_here else replace(ruling, faulty=()))
+def unless_paused(original: Any, self: VerificationQueue, *rest: Any) -> Any:
+    """Excuses the authors that have paused at any time while their updates were verified."""
+    paused = vars(self).setdefault("paused", set())
+    paused |= {task.update.peer for task in self if task.update.peer not in self._pool()}
+    for effect in original(self, *rest):
+        is_excused = isinstance(effect, Ruling) and effect.task.update.peer in paused
+        yield replace(effect, faulty=()) if is_excused else effect
 
 
 def waits_for_ever(original: Any, self: VerificationQueue, task: Task, *rest: Any) -> Any:
@@ -306,12 +310,7 @@ MUTANTS = {
         tactic=Tactic.WITHHOLD,
     ),
     "a pause is no excuse": Mutant(
-        "a cheat",
-        CommunityVerification,
-        "_enforce",
-        unless_paused,
-        15,
-        tactic=Tactic.CHEAT_AND_PAUSE,
+        "a cheat", VerificationQueue, "advance", unless_paused, 15, tactic=Tactic.CHEAT_AND_PAUSE
     ),
     "nor is another version": Mutant(
         "a cheat", Standings, "put_on_probation", nothing, 15, tactic=Tactic.CHEAT_UPGRADED

@@ -1,7 +1,7 @@
 """Watches a simulated community from outside, and knows what really happened. Sans-I/O.
 
-It relies on the logs, on what is sent, and on which updates each outer step was given; never on
-what the orchestrator believes.
+It relies on the logs, on what is sent, on which updates each outer step was given, and on when
+they became final; never on what the orchestrator believes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 import statistics
 import traceback
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import IO, Any
@@ -27,6 +27,7 @@ from p2pnet.net.multiaddr import ip_group
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.rounds.algorithm.assignments import Assignment, assignment_in
 from p2pnet.rounds.algorithm.outer_step import OuterStep
+from p2pnet.rounds.community.orchestrator.pending_round import PendingRound
 from p2pnet.rounds.rounds import start_digest_in
 from p2pnet.storage.transfers import digest_of_file
 from p2pnet.testing.environment.world import World
@@ -100,7 +101,7 @@ class Observer:
         colluders: all identities that the attackers have used.
         forgeries: their false updates, by digest.
         standing: by IP group, the untrusted peer whose updates count.
-        caught: the peers that must have lost it.
+        caught: the peers that must have lost it, and since when.
         quarantined: the peers with a verdict in any log.
         networks: their orchestrators, by id.
         orchestrator: the author of the newest claim of a network that trains.
@@ -112,7 +113,7 @@ class Observer:
         self.trusted: dict[str, None] = {}
         self.colluders: dict[str, None] = {}
         self.forgeries: dict[bytes, Forgery] = {}
-        self.caught: dict[str, None] = {}
+        self.caught: dict[str, float] = {}
         self.rounds: list[CommittedRound] = []
         self.standing: dict[str, str] = {}
         self.quarantined: dict[str, None] = {}
@@ -126,6 +127,7 @@ class Observer:
         self._admitted: dict[str, None] = {}  # a trusted node has replayed one of their updates
         self._rounds: defaultdict[bytes, _Round] = defaultdict(_Round)  # by start digest
         self._bases: dict[bytes, bytes] = {}  # of the updates, by digest
+        self._final_at: dict[bytes, float] = {}  # likewise; their commit may come rounds later
 
     def violated(self, rule: str, case: str) -> None:
         """Records that a rule was broken."""
@@ -140,6 +142,7 @@ class Observer:
         """Instruments log replicas and outer steps, and checks the invariants of orchestrators."""
         handle, inspect, apply = LogReplica.handle, OuterStep.inspect, OuterStep.apply
         control, events = Controller.handle, itertools.count()
+        begin_commit = PendingRound.begin_commit
 
         def checked(controller: Controller, event: Any, now: float) -> Any:
             effects = control(controller, event, now)
@@ -172,10 +175,16 @@ class Observer:
             self._sums[frozenset(seen.new)] = seen
             return new
 
+        def made_final(pending: PendingRound) -> None:
+            begin_commit(pending)
+            for update in pending.counted_updates:
+                self._final_at[update.report.update.digest] = self._world.now
+
         with (
             patch.object(Controller, "handle", checked),
             patch.object(LogReplica, "handle", handled),
             patch.multiple(OuterStep, inspect=inspected, apply=applied),
+            patch.object(PendingRound, "begin_commit", made_final),
         ):
             yield
 
@@ -258,7 +267,7 @@ class Observer:
 
     def _catch(self, peer: str) -> None:
         if peer not in self.caught:
-            self.caught[peer] = None
+            self.caught[peer] = self._world.now
             self._barred[self.group_of(peer)] = peer, self._world.now + BARRED_S
             self.standing.pop(self.group_of(peer), None)
 
@@ -279,9 +288,7 @@ class Observer:
             if any(each != start_digest for each in start_digests):
                 self.violated("a round does not follow from the last commit", f"step {outer.step}")
             self._check_forgeries(updates, outer.after)
-            self._check_standings(
-                [p for p in updates if p not in self.trusted], self._rounds[start_digest]
-            )
+            self._check_standings(updates, self._rounds[start_digest])
             self._check_shares(self._rounds[start_digest].shares)
 
     def _outer_steps_to(self, commit: log_pb2.Commit, after: int) -> list[_OuterStep]:
@@ -318,10 +325,12 @@ class Observer:
             elif forgery.has_counted and any(peer not in self.colluders for peer in asked):
                 self.violated("a sampled false update goes unnoticed", short(forgery.author))
 
-    def _check_standings(self, authors: Sequence[str], sent: _Round) -> None:
+    def _check_standings(self, updates: Updates, sent: _Round) -> None:
         groups: dict[str, str] = {}
         refereed = {author for author, _ in sent.refereed}
-        for peer in authors:
+        for peer, digest in updates.items():
+            if peer in self.trusted:
+                continue
             if peer not in self._admitted:
                 self.violated("a first update counts without a trusted node's replay", short(peer))
             group = self.group_of(peer)
@@ -332,6 +341,8 @@ class Observer:
                 self.standing[group] = peer
             elif cheat not in self.quarantined and peer in refereed:
                 continue  # on probation, an update counts if a trusted node has replayed it
+            elif cheat in self.quarantined and self._final_at[digest] < self.caught[cheat]:
+                continue  # a verdict undoes no round that was final before it
             elif cheat == peer:
                 self.violated("a cheat keeps its standing", short(peer))
             else:
