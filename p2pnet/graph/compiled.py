@@ -25,7 +25,7 @@ from p2pnet.graph.catalogue.components import (
     neighbour_of,
 )
 from p2pnet.graph.catalogue.config import Config
-from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, find_optimizer
 from p2pnet.graph.catalogue.shapes import Shape
 from p2pnet.graph.settings import (
     CHAIN,
@@ -72,11 +72,27 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
+class ParameterGroup:
+    """Parameters, named VNODE.NAME, that have other settings than their optimizer."""
+
+    params: tuple[str, ...]
+    config: Config
+    trainable: bool = True  # if not they never change, though their node's buffers may
+
+
+@dataclass(frozen=True)  # no slots, for the cached property
 class Optimizer:
     """The optimizer of all VNodes; each has its own optimizer state."""
 
     type: str
     config: Config
+    groups: tuple[ParameterGroup, ...] = ()
+
+    @cached_property
+    def copies(self) -> int:
+        """The most tensors of a parameter's size in its optimizer state."""
+        configs = (self.config, *(group.config for group in self.groups if group.trainable))
+        return max(map(find_optimizer(self.type).copies, configs))
 
 
 @dataclass(frozen=True, kw_only=True)  # no slots: the cached properties live in __dict__
@@ -131,7 +147,7 @@ class CompiledGraph(Settings):
     @property
     def has_gradient_rounds(self) -> bool:
         """Whether its rounds may have one step, in which the peers only compute gradients."""
-        if not self.is_packed or self.optimizer.type != "AdamW":
+        if not self.is_packed or self.optimizer.type != "AdamW" or self.optimizer.groups:
             return False
         if self.plans_steps:  # only an adapter's gradient is small enough for every step
             return any(node.frozen for node in self.nodes)
@@ -356,6 +372,8 @@ class CompiledGraph(Settings):
         for setting in (*dataclasses.fields(Settings), *EARLIER_LABELS):
             if setting.name not in FIRST_SETTINGS and top[setting.name] == setting.default:
                 del top[setting.name]
+        if not self.optimizer.groups:
+            del top["optimizer"]["groups"]
         for node in (*top["nodes"], top["loss"]):
             for key in _LATER_KEYS:
                 if not node[key]:

@@ -34,12 +34,13 @@ from p2pnet.graph.compiled import (
     CompiledGraph,
     Node,
     Optimizer,
+    ParameterGroup,
 )
+from p2pnet.graph.parameter_groups import compile_optimizer
 from p2pnet.graph.settings import (
     DTYPE,
     DTYPE_BYTES,
     INTEGER_DTYPE,
-    LOCAL,
     NODE_BYTES_MAX,
     TARGET,
     WEIGHTS,
@@ -67,6 +68,7 @@ def compile_graph(
     loss: Draft,
     optimizer: str,
     optimizer_config: Mapping[str, object],
+    optimizer_groups: Sequence[ParameterGroup] = (),
     settings: Settings = _DEFAULTS,
 ) -> CompiledGraph:
     """Checks a network, and computes its shapes, bytes and FLOPs.
@@ -80,10 +82,7 @@ def compile_graph(
     check_names(name, inputs, nodes, loss)
     for input_name, spec in inputs.items():
         check_tensor(f"input {input_name}", spec)
-    kind = find_optimizer(optimizer)
-    chosen = Optimizer(optimizer, fill("optimizer", kind.keys, optimizer_config))
-    if conflict := kind.conflict(chosen.config):
-        raise SpecError(f"optimizer: {conflict}")
+    chosen = compile_optimizer(optimizer, optimizer_config, optimizer_groups)
 
     _check_constants(nodes)
     drafts = {draft.id: draft for draft in nodes}
@@ -139,6 +138,7 @@ def from_json(data: bytes) -> CompiledGraph:
                 f"a compiled graph has the invalid format {version}: submit its spec again"
             )
         chosen = _get(top, "optimizer", dict)
+        groups = _get(chosen, "groups", list) if "groups" in chosen else []
         loss = _draft(_get(top, "loss", dict))
         settings: dict[str, Any] = {
             key.name: _get(top, key.name, type(key.default))
@@ -155,6 +155,7 @@ def from_json(data: bytes) -> CompiledGraph:
             loss=dataclasses.replace(loss, inputs=loss.inputs[:1]),
             optimizer=_get(chosen, "type", str),
             optimizer_config=_get(chosen, "config", dict),
+            optimizer_groups=list(map(_group, groups)),
             settings=Settings(**settings),
         )
         labels: dict[str, Any] = {
@@ -273,7 +274,7 @@ def _compile_node(
     kept = param_bytes // DTYPE_BYTES[DTYPE]
     frozen = draft.frozen and settings.trainable and bool(params or buffers)
     if settings.trainable and not frozen:
-        kept = values * (2 + kind.copies(optimizer.config)) + kind.scalars * len(params)
+        kept = values * (2 + optimizer.copies) + kind.scalars * len(params)
     item = DTYPE_BYTES[DTYPE]
     # A step's new buffers are kept in addition to the old ones until it is decided.
     state_bytes = kept * item + 2 * sum(spec.size_bytes for spec in buffers.values())
@@ -303,8 +304,6 @@ def _compile_node(
 def _partly_frozen(graph: CompiledGraph) -> CompiledGraph:
     """Corrects the costs of a network in which some nodes are frozen, or raises SpecError."""
     frozen = [node.id for node in graph.nodes if node.frozen]
-    if frozen and graph.learning == LOCAL:
-        raise SpecError(f"{frozen[0]}: trainable: false needs learning: chain")
     homes = [graph.node(graph.home(node.id)) for node in graph.nodes]
     if frozen and all(home.frozen or not home.param_shapes for home in homes):
         raise SpecError("no node can be trained: write trainable: false once, for all of them")
@@ -418,6 +417,7 @@ def changed(
         loss=dataclasses.replace(draft_of(graph.loss), inputs=graph.loss.inputs[:1]),
         optimizer=optimizer.type,
         optimizer_config=optimizer.config,
+        optimizer_groups=optimizer.groups,
         settings=settings,
     )
 
@@ -435,6 +435,11 @@ def _get(container: object, key: str, kind: type[T]) -> T:
     if type(value) is not kind:
         raise MalformedError(f"a compiled graph has no {key} of the right type")
     return value
+
+
+def _group(data: object) -> ParameterGroup:
+    params = tuple(_get(data, "params", list))
+    return ParameterGroup(params, _get(data, "config", dict), _get(data, "trainable", bool))
 
 
 def _draft(data: object) -> Draft:

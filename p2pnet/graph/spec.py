@@ -38,7 +38,7 @@ from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, SpecError, reraised
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.shapes import head_features
-from p2pnet.graph.compiled import CompiledGraph, Node
+from p2pnet.graph.compiled import CompiledGraph, Node, ParameterGroup
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.default_split import default_micro_batches
 from p2pnet.graph.settings import (
@@ -127,7 +127,7 @@ def _ends_of(graph: CompiledGraph, blocks: Mapping[str, str]) -> dict[str, None]
     for node in graph.nodes:
         block = blocks[node.id]
         before = (learns[ref] for ref in node.inputs if blocks.get(ref) == block)
-        learns[node.id] = bool(node.param_shapes) or any(list(before))
+        learns[node.id] = (bool(node.param_shapes) and not node.frozen) or any(list(before))
         inside = any(blocks[end] == block for end, _ in graph.consumers(node.id))
         if learns[node.id] and not inside:
             ends[node.id] = None
@@ -215,9 +215,16 @@ class _Node(_Model):
     trainable: StrictBool = True
 
 
+class _Group(BaseModel):
+    model_config = ConfigDict(extra="allow")  # its config keys are beside `params`
+    params: list[StrictStr]
+    trainable: StrictBool = True
+
+
 class _Optimizer(BaseModel):
     model_config = ConfigDict(extra="allow")  # its config keys are beside `type`
     type: StrictStr
+    groups: list[_Group] = Field(default_factory=list)
 
 
 class _Rounds(_Model):
@@ -427,6 +434,10 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
         loss=loss,
         optimizer=spec.optimizer.type,
         optimizer_config=dict(spec.optimizer.model_extra or {}),
+        optimizer_groups=[
+            ParameterGroup(tuple(group.params), group.model_extra or {}, group.trainable)
+            for group in spec.optimizer.groups
+        ],
         settings=Settings(
             **settings,
             rounds=rounds.steps,

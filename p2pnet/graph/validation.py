@@ -8,12 +8,14 @@ from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
 from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.packable import why_not_packable
+from p2pnet.graph.parameter_groups import check_groups
 from p2pnet.graph.settings import LOCAL, TRAIN
 
 
 def check_graph(graph: CompiledGraph) -> None:
     """Raises SpecError, with one sentence that names the node and what was expected."""
     _check_all_used(graph)
+    check_groups(graph)
     loss = graph.loss
     elsewhere = next((node.id for node in graph.nodes if neighbour_of(node.type)), "")
     if elsewhere and (graph.in_rows or graph.rounds):
@@ -82,7 +84,7 @@ def _check_all_taught(graph: CompiledGraph) -> None:
             raise SpecError(
                 f"{node.id} shares the weight of {node.tied}, which needs learning: chain"
             )
-        if node.param_shapes and node.id not in graph.taught:
+        if node.param_shapes and not node.frozen and node.id not in graph.taught:
             raise SpecError(
                 f"{node.id} would not learn: neither a {LOCAL_HEAD} nor the loss follows it in its "
                 f"block {graph.block(node.id)}"

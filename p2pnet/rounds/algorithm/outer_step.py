@@ -23,6 +23,7 @@ from typing import IO
 import numpy as np
 
 from p2pnet.errors import MalformedError
+from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, per_graph
 from p2pnet.graph.settings import OFF
@@ -70,13 +71,18 @@ def trained(graph: CompiledGraph) -> tuple[str, ...]:
 def local_graph(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
     """Returns the graph for a peer's inner loop after `step`, seeded by that peer and step."""
     digest = hashlib.sha256(f"{graph.seed}\0{peer}\0{step}".encode()).digest()
-    config = dict(graph.optimizer.config)
-    if isinstance(betas := config.get("betas"), tuple):
-        least = MUON_BETA1_MIN if graph.optimizer.type == MUON else 0.5
-        config["betas"] = (inner_beta1(betas[0], graph.round_warmup, least), betas[1])
+    given = graph.optimizer
+
+    def inner(config: Config) -> Config:
+        if not isinstance(betas := config.get("betas"), tuple):
+            return config
+        least = MUON_BETA1_MIN if given.type == MUON else 0.5
+        return {**config, "betas": (inner_beta1(betas[0], graph.round_warmup, least), betas[1])}
+
+    groups = tuple(replace(group, config=inner(group.config)) for group in given.groups)
     return replace(
         graph,
-        optimizer=replace(graph.optimizer, config=config),
+        optimizer=replace(given, config=inner(given.config), groups=groups),
         rounds=0,
         plans_steps=False,
         round_warmup=0,

@@ -25,6 +25,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, find_component
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, LOSSES
 from p2pnet.graph.catalogue.shapes import as_int
+from p2pnet.graph.compiled import ParameterGroup
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.settings import EVERYTHING
 from p2pnet.hops.tensors import Array
@@ -65,7 +66,8 @@ class Component(InferenceComponent):
         optimizer: one of `OPTIMIZERS`; ignored by a component without parameters.
         optimizer_config: torch's keyword arguments; omitted ones have torch's defaults.
         decay: see `Settings`.
-        hidden, exact: see `Optimizer`. With `exact`, it runs on the CPU: a GPU rounds otherwise.
+        groups, hidden: see `Optimizer`.
+        exact: see `Optimizer`, which then runs on the CPU: a GPU rounds otherwise.
         stash: weight stashing: how many steps' weights are kept for later forward passes. Those of
             a forward pass are also kept until its backward pass.
         spread: the number of micro-batches per step, if several hosts compute them. Batch
@@ -87,6 +89,7 @@ class Component(InferenceComponent):
         seed: int | None,
         optimizer: str = "SGD",
         optimizer_config: Mapping[str, object] | None = None,
+        groups: Mapping[str, ParameterGroup] | None = None,
         decay: str = EVERYTHING,
         hidden: Sequence[str] = (),
         exact: bool = False,
@@ -106,7 +109,9 @@ class Component(InferenceComponent):
         self._older: deque[dict[str, Tensor]] = deque(maxlen=self._stash)  # newest last
         self.module.requires_grad_(not frozen)
         self._buffers = Buffers(self.module, 0 if frozen else spread)
-        self._optimizer = Optimizer(optimizer, optimizer_config or {}, decay, hidden, exact=exact)
+        self._optimizer = Optimizer(
+            optimizer, optimizer_config or {}, decay, hidden, exact=exact, groups=groups
+        )
         self._optimizer_device = CPU_DEVICE if exact else self.device
         self._passes: dict[Hashable, _Pass] = {}
 
@@ -261,7 +266,12 @@ class Component(InferenceComponent):
         del self._passes[key]
         rest = iter([tensor.contiguous() for tensor in found])
         inputs = [next(rest) if leaf.requires_grad else None for leaf in done.leaves]
-        return inputs, [*rest, *done.statistics]
+        frozen = self._optimizer.frozen  # their gradients must not count for clipping
+        params = [
+            torch.zeros_like(gradient) if name in frozen else gradient
+            for name, gradient in zip(self.params, rest, strict=True)
+        ]
+        return inputs, [*params, *done.statistics]
 
     def _bound(self, done: _Pass, total: Tensor) -> float:
         """Bounds a Linear's gradients by the largest values of its input and output gradient."""

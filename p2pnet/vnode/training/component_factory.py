@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.muon import hidden_matrices, needs_equal_bits
+from p2pnet.graph.parameter_groups import groups_by_vnode
 
 if TYPE_CHECKING:
     from p2pnet.vnode.training.component import Component
@@ -33,6 +34,7 @@ def make_component(
         seed=None if empty else graph.seed,
         optimizer=graph.optimizer.type,
         optimizer_config=graph.optimizer.config,
+        groups=groups_by_vnode(graph).get(vnode),
         decay=graph.decay,
         hidden=hidden_matrices(graph, vnode),
         exact=needs_equal_bits(graph),

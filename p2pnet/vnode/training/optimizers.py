@@ -19,6 +19,7 @@ from torch.optim.sgd import sgd
 
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON, find_optimizer
+from p2pnet.graph.compiled import ParameterGroup
 from p2pnet.graph.settings import EVERYTHING, MATRICES
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.training.newton_schulz import orthogonalize
@@ -44,9 +45,11 @@ class Optimizer:
         decay: see `Settings`.
         hidden: the parameters that Muon orthogonalizes.
         exact: see `orthogonalize`.
+        groups: those of the parameters that have one.
 
     Attributes:
         state: its tensors by parameter and torch's key; empty before the first step.
+        frozen: the parameters that it leaves as they are.
 
     Raises:
         SpecError: an unknown type, or a config that it does not take.
@@ -60,18 +63,27 @@ class Optimizer:
         hidden: Collection[str] = (),
         *,
         exact: bool = False,
+        groups: Mapping[str, ParameterGroup] | None = None,
     ) -> None:
         self.type, self._decay = type, decay
         self._hidden, self._exact = frozenset(hidden if type == MUON else ()), exact
         # numbers and booleans, as in torch's signatures
         self._config: dict[str, Any] = dict(fill("optimizer", find_optimizer(type).keys, config))
+        self._own = {name: group.config for name, group in (groups or {}).items()}
+        self.frozen = {name for name, group in (groups or {}).items() if not group.trainable}
         self.state: dict[str, dict[str, Tensor]] = {}
 
     def kept(self, shape: Sequence[int], name: str = "") -> dict[str, tuple[int, ...]]:
         """Returns the shapes of a parameter's float32 optimizer state after the first step."""
-        config, full_shape = self._config, tuple(shape)
+        if name in self.frozen:
+            return {}
         if name in self._hidden:
-            return {"momentum_buffer": full_shape}
+            return {"momentum_buffer": tuple(shape)}
+        return self._kept(self._own.get(name, self._config), tuple(shape))
+
+    def _kept(
+        self, config: Mapping[str, Any], full_shape: tuple[int, ...]
+    ) -> dict[str, tuple[int, ...]]:
         match self.type:
             case "SGD":
                 names = ["momentum_buffer"] if config["momentum"] else []
@@ -97,21 +109,32 @@ class Optimizer:
         Gradients are in the order of the parameters. With `is_fused`, Adam on a CPU takes one call
         for all of them, and its last bits depend on the instruction set.
         """
-        config = terms.optimizer(self._config, step)
+        usual = terms.optimizer(self._config, step)
         is_coupled = terms.vocabulary and self.type in ("Adam", "AdamW", MUON)
-        groups: dict[float, list[_Param]] = {}  # by weight decay
+        alike: dict[tuple[tuple[str, Any], ...], list[_Param]] = {}  # by their settings
         for (name, param), gradient in zip(params.items(), gradients, strict=True):
+            if name in self.frozen:
+                continue
             state = self.state.setdefault(name, {})
+            config = self._own_config(name, terms, step) if name in self._own else usual
             if name in self._hidden:
                 self._muon_step(state, param, gradient, config)
             elif is_coupled and param.dim() == 2 and len(param) == terms.vocabulary:
                 self._coupled_step(state, param, gradient, config)
             else:
-                is_exempt = self._decay == MATRICES and param.dim() < 2
-                decay = 0.0 if is_exempt else config["weight_decay"]
-                groups.setdefault(decay, []).append((state, param, gradient))
-        for decay, group in groups.items():
-            self._group_step(group, config | {"weight_decay": decay}, is_fused)
+                if self._decay == MATRICES and param.dim() < 2:
+                    config = config | {"weight_decay": 0.0}
+                alike.setdefault(tuple(config.items()), []).append((state, param, gradient))
+        for settings, group in alike.items():
+            self._group_step(group, dict(settings), is_fused)
+
+    def _own_config(self, name: str, terms: TrainingTerms, step: int) -> dict[str, Any]:
+        """A parameter's settings. Under a job's learning rate, the groups keep their ratios."""
+        own: Mapping[str, Any] = self._own[name]
+        config = terms.optimizer(own, step)
+        if terms.lr is not None and self._config["lr"]:
+            config["lr"] *= own["lr"] / self._config["lr"]
+        return config
 
     def _group_step(self, group: Sequence[_Param], config: dict[str, Any], is_fused: bool) -> None:
         """Updates one of torch's parameter groups."""
@@ -124,7 +147,7 @@ class Optimizer:
                 state |= {} if momentum is None else {"momentum_buffer": momentum}
             return
         for state, param, _ in group:
-            for key in () if state else self.kept(param.shape):
+            for key in () if state else self._kept(config, tuple(param.shape)):
                 state[key] = torch.zeros_like(param) if key != "step" else torch.tensor(0.0)
         if self.type != "RMSprop":
             config["beta1"], config["beta2"] = config.pop("betas")

@@ -51,7 +51,6 @@ def test_only_trained_layers_cost_memory_and_work() -> None:
     ("given", "message"),
     [
         (spec({"a": False, "b": False}), "no node can be trained: write trainable: false once"),
-        (spec({"a": False, "b": True}, learning="local"), "a: trainable: false needs learning: "),
         (spec({"a": True}, weights="int8"), "weights: int8 needs trainable: false"),
         (spec({"a": "perhaps"}), "node a.trainable: expected true or false, not 'perhaps'"),  # type: ignore[dict-item]
     ],
