@@ -110,7 +110,7 @@ class Session(Transfers):
     Attributes:
         token_cache: the directory in which tokenized training data is kept, if there is one.
         downloads: likewise for the interrupted downloads of large states.
-        reply_cache: likewise for the replies of releases in comparisons.
+        reply_cache: likewise for what frozen weights have answered; see `ReplyCache`.
         prompt_choices: likewise for where the user's prompts may go; see `PromptChoice`.
     """
 

@@ -109,7 +109,7 @@ class ChatFormat:
             return None
         turns = [turn.split(self.closing) for turn in rest.split(self.opening)]
         system, question = self._split_system(turns[-1][0].strip())
-        texts = [self._without_own_dates(before), *chain(*turns)]
+        texts = [self.without_own_dates(before), *chain(*turns)]
         key = "\n".join(map(question_key, texts))
         return Example(prompt, reply, before + opening + system, question, key)
 
@@ -119,7 +119,8 @@ class ChatFormat:
         end = max((match.end() for match in found), default=0)
         return turn[:end], turn[end:]
 
-    def _without_own_dates(self, preamble: str) -> str:
+    def without_own_dates(self, preamble: str) -> str:
+        """The same text on every day, although the template writes today's date."""
         return _LABELLED_DATE.sub(
             lambda date: date[1] if date[1] in self.date_labels else date[0], preamble
         )
@@ -150,8 +151,8 @@ class ChatFormat:
 
     def _turns(self, prompt: list[int]) -> list[tuple[str, str]]:
         """Roles and texts; none if the prompt begins unusually, as with a template's settings."""
-        text = self._without_own_dates(self.spelled(prompt)).rpartition(self.closing)[0]
-        preamble, before, after = map(self._without_own_dates, (self.preamble, *self.around_system))
+        text = self.without_own_dates(self.spelled(prompt)).rpartition(self.closing)[0]
+        preamble, before, after = map(self.without_own_dates, (self.preamble, *self.around_system))
         turns = []
         if text.startswith(preamble):
             text = text.removeprefix(preamble)

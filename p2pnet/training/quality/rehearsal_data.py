@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import random
@@ -11,13 +12,17 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.text import counted
 from p2pnet.client import datasets
 from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.client.log_reading import history_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.data.references import sources_of
 from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
+from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.language.import_export import tokenizer_of
+from p2pnet.log.frozen import states_digest
 from p2pnet.log.jobs import begun
 from p2pnet.records.dataset_sources import has_source
 from p2pnet.training.data.training_data import MEM_SCHEME
@@ -26,6 +31,7 @@ from p2pnet.training.quality.chat_model import ChatModel
 from p2pnet.training.quality.job_examples import datasets_taught, examples_in
 from p2pnet.training.quality.ordinary_questions import is_ordinary
 from p2pnet.training.quality.own_conversations import own_conversations
+from p2pnet.training.quality.reply_cache import ReplyCache
 from p2pnet.v1 import log_pb2
 from p2pnet.v1.records_pb2 import Dataset, Tokens
 
@@ -63,9 +69,18 @@ async def rehearsal_dataset(
     count = min(OWN_CONVERSATIONS_MAX, math.ceil(job.steps * job.rehearsal.per_step / _USES_MIN))
     seed = f"{job.seed} {job.after_step}"
     logger.warning(
-        "%s first writes up to %s to rehearse", graph.name, counted(count, "conversation")
-    )
-    found = await own_conversations(model, taught, count, seed, is_excluded=is_ordinary)
+        "%s first writes up to %s to rehearse, unless an earlier job has left them",
+        graph.name, counted(count, "conversation"),
+    )  # fmt: skip
+    genesis = (await history_of(session, network)).genesis
+    assert genesis is not None
+    cache = await asyncio.to_thread(_cache_of_base, session, graph, genesis, status.committed_step)
+    try:
+        found = await own_conversations(
+            model, taught, count, seed, cache=cache, is_excluded=is_ordinary
+        )
+    finally:  # what is written stays after Ctrl-C too
+        await asyncio.to_thread(cache.save)
     found += _to_keep(await examples_in(session, chat, sources), taught, count)
     found = [each for each in found if len(each.prompt) < graph.max_length]
     if not found:
@@ -84,6 +99,17 @@ async def rehearsal_dataset(
     )
     dataset = await datasets.register(session, key, "", samples.x, samples.y, facts)
     return dataset.dataset_id
+
+
+def _cache_of_base(
+    session: Session, graph: CompiledGraph, genesis: log_pb2.Genesis, step: int
+) -> ReplyCache:
+    """What a base model has written for any of its adapters. Only untrained ones add to it."""
+    adapters = {node.id for node in adapters_of(graph).values()}
+    base = {vnode: ref.digest for vnode, ref in genesis.states.items() if graph.is_frozen(vnode)}
+    cache = ReplyCache.named(session.reply_cache, graph.tokenizer, states_digest(base).hex())
+    cache.keeps_new = not step and adapters.isdisjoint(genesis.states)
+    return cache
 
 
 async def _earlier_datasets(

@@ -1,7 +1,7 @@
-"""Keeps what a release has answered, so that the next comparison need not ask it again.
+"""Keeps what frozen weights have answered, so that no comparison or rehearsal asks them again.
 
-Each release has a JSON file in the user's data directory. Requests are in it only as digests, since
-a community's examples can be withdrawn. The node then deletes the files.
+Each model has a JSON file in the user's data directory. Requests are in it only as digests, since a
+community's examples can be withdrawn. The node then deletes the files.
 """
 
 from __future__ import annotations
@@ -23,34 +23,46 @@ from p2pnet.storage.cached_replies import cleared_for_ms
 
 logger = logging.getLogger(__name__)
 
-CACHED_RELEASES_MAX = 16
-CACHED_REPLIES_MAX = 1024  # of each; a comparison needs about 300
+CACHED_MODELS_MAX = 16
+CACHED_REPLIES_MAX = 2048  # of each; a comparison needs about 300, and a rehearsal up to 960
 _FILE_PATTERN = "[0-9a-f]" * 64
 
 _build = cache(installed_build)  # a process keeps its code if p2pnet is upgraded
 
 
 class ReplyCache:
-    """One model's results by request, least recently used first. Only with a path is it saved."""
+    """One model's results by request, least recently used first. Only with a path is it saved.
+
+    Attributes:
+        keeps_new: False while other weights answer in its model's place.
+    """
 
     def __init__(self, path: Path | None = None) -> None:
-        self._path = path
+        self._path, self.keeps_new = path, True
         self._cleared_ms = 0 if path is None else cleared_for_ms(path.parent)
         self._results = {} if path is None else _read(path)
 
     @classmethod
-    def of(cls, folder: Path | None, network: NetworkInfo) -> ReplyCache:
-        """Reads a release's cache. Other networks have none, since their weights may change."""
-        if folder is None or not (model_digest := signed_digest(network)):
+    def named(cls, folder: Path | None, *name: str) -> ReplyCache:
+        """Reads a cache. Its name has all that the results depend on, besides their requests."""
+        return cls(folder and folder / _digest([_build(), *name]))
+
+    @classmethod
+    def of(
+        cls, folder: Path | None, network: NetworkInfo, *, is_frozen: bool = False
+    ) -> ReplyCache:
+        """Reads the cache of a network's comparisons. It has none if its weights may change."""
+        if not (model_digest := signed_digest(network)) and not is_frozen:
             return cls()
         # The id fixes the graph and the tokenizer. And any other network could claim the digest.
-        return cls(folder / _digest([_build(), model_digest, network.network_id]))
+        return cls.named(folder, model_digest, network.network_id)
 
     async def get(self, request: object, ask: Callable[[], Awaitable[list[int]]]) -> list[int]:
         """Calls `ask` unless its result is kept. `request` is all that it depends on, as JSON."""
         key = _digest(request)
         result = self._results[key] if key in self._results else await ask()
-        keep_latest(self._results, key, result, CACHED_REPLIES_MAX)
+        if self.keeps_new or key in self._results:
+            keep_latest(self._results, key, result, CACHED_REPLIES_MAX)
         return result
 
     def save(self) -> None:
@@ -62,10 +74,10 @@ class ReplyCache:
             write_private(path, json.dumps(content).encode())
             others = [other for other in path.parent.glob(_FILE_PATTERN) if other != path]
             others.sort(key=lambda other: other.stat().st_mtime_ns, reverse=True)
-            for other in others[CACHED_RELEASES_MAX - 1 :]:
+            for other in others[CACHED_MODELS_MAX - 1 :]:
                 other.unlink(missing_ok=True)
         except (ResourceError, OSError) as error:
-            logger.warning("the next comparison may have to ask this model again: %s", error)
+            logger.warning("the next command may have to ask this model again: %s", error)
 
 
 def _read(path: Path) -> dict[str, list[int]]:

@@ -89,10 +89,12 @@ async def test_hard_questions_are_skipped_only_if_both_fail_the_easy_ones() -> N
     assert (await compare_replies(old, old, [], []))["ordinary"]["asked"] == EASY_QUESTIONS
 
 
-def cache_of(folder: Path, digest: str = "ab", network_id: str = "1") -> ReplyCache:
+def cache_of(
+    folder: Path, digest: str = "ab", network_id: str = "1", *, is_frozen: bool = False
+) -> ReplyCache:
     release = Release(model_digest=digest) if digest else None
     network = SimpleNamespace(network_id=network_id, release=release, manifest=None)
-    return ReplyCache.of(folder, network)
+    return ReplyCache.of(folder, network, is_frozen=is_frozen)
 
 
 def files_in(folder: Path) -> list[Path]:
@@ -129,11 +131,13 @@ async def test_the_last_candidate_is_not_asked_again(tmp_path: Path) -> None:
     assert ("Cook?" in asked, "Chair?" in asked, "France" in asked) == (True, False, False)
 
 
-async def test_replies_belong_to_one_release_and_build(
+async def test_replies_belong_to_one_frozen_model_and_build(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert [await was_kept(cache_of(tmp_path)) for _ in range(2)] == [False, True]
     assert [await was_kept(cache_of(tmp_path, digest="")) for _ in range(2)] == [False, False]
+    imported = [await was_kept(cache_of(tmp_path, "", is_frozen=True)) for _ in range(2)]
+    assert imported == [False, True]
     assert not await was_kept(cache_of(tmp_path, digest="cd"))
     assert not await was_kept(cache_of(tmp_path, network_id="2"))
     monkeypatch.setattr(reply_cache, "_build", lambda: "upgraded")
@@ -144,7 +148,7 @@ async def test_the_least_recently_used_are_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reply_cache, "CACHED_REPLIES_MAX", 2)
-    monkeypatch.setattr(reply_cache, "CACHED_RELEASES_MAX", 2)
+    monkeypatch.setattr(reply_cache, "CACHED_MODELS_MAX", 2)
     kept = [await was_kept(cache_of(tmp_path), request) for request in "abacab"]
     assert kept == [False, False, True, False, True, False]
     (oldest,) = files_in(tmp_path)
