@@ -7,6 +7,7 @@ is instant.
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -91,6 +92,8 @@ def main() -> None:
     # Arguments have links, API keys, prompts and private names.
     hide_arguments("p2pnet", next((word for word in sys.argv[1:3] if word in COMMANDS), ""))
     accept_any_locale()
+    # Otherwise numpy merges adapters on all cores, whatever `--cpus` says.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
         # On Windows, click would expand patterns and variables even in quoted arguments.
         sys.exit(cli.main(prog_name="p2pnet", standalone_mode=False, windows_expand_args=False))

@@ -16,7 +16,7 @@ from released_models import model as model
 from p2pnet.community.releases import releases
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.graph.adapters import adapters_of
-from p2pnet.language.export import base_model, directory, released_adapter
+from p2pnet.language.export import base_model, directory, frozen_network, released_adapter
 from p2pnet.language.export.lora_merge import _Update
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -24,6 +24,22 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 def start_digest_of(adapter: Path) -> Any:
     return json.loads((adapter / "adapter_config.json").read_text())["base_model_name_or_path"]
+
+
+@pytest.mark.medium
+async def test_a_governor_merges_a_candidate_once(model: Path, tmp_path: Path) -> None:
+    async with founded(tmp_path) as club:
+        adapter, session = await trained(club, model), club.ann.session
+        session.reply_cache = tmp_path / "replies"
+        made = await releases.release(session, club.ann.owner(), adapter.info, STEP, {})
+        with mock.patch.object(frozen_network, "merged_state", side_effect=AssertionError):
+            assert await releases.release(session, club.ann.owner(), adapter.info, STEP, {}) == made
+            await releases.check_proposed(session, made)
+            with pytest.raises(AssertionError):
+                await releases.check_proposed(club.bob.session, made)
+            made.model_digest = made.model_digest[::-1]
+            with pytest.raises(ForgedError):
+                await releases.check_proposed(session, made)
 
 
 @pytest.mark.medium

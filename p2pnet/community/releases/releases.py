@@ -43,6 +43,7 @@ from p2pnet.records.charter import content_of
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, community_of, open_manifest, pin_of
 from p2pnet.training.evaluation import accuracy_of
+from p2pnet.training.quality.reply_cache import ReplyCache
 from p2pnet.v1.log_pb2 import JobScore
 from p2pnet.v1.records_pb2 import Pin, Release
 
@@ -100,7 +101,7 @@ async def release(
         await submission.check_fit(session, merged_graph(graph, name), {})  # merging takes minutes
         merge = Merge(session, network, graph, states, inherited=inherited)
         known = await _submit_merged(merge, owner, name, access, allow)
-        pin = await merge.pin()
+        pin = await _pin_of(merge)
     else:
         guarded = has_guarded_states(status, graph)
         new, kept = await frozen_states(session, network, graph, states, guarded=guarded)
@@ -311,7 +312,20 @@ async def _verify_new(
 
 
 async def _merged_pin(merge: Merge | None) -> Pin | None:
-    return await merge.pin() if merge is not None and adapters_of(merge.graph) else None
+    return await _pin_of(merge) if merge is not None and adapters_of(merge.graph) else None
+
+
+async def _pin_of(merge: Merge) -> Pin:
+    """Merges only if this user has not done so before, as for `--compare-only`."""
+
+    async def merged() -> list[int]:
+        return list((await merge.pin()).SerializeToString())
+
+    cache = await asyncio.to_thread(ReplyCache.named, merge.session.reply_cache, "merges")
+    states = states_digest({vnode: ref.digest for vnode, ref in merge.states.items()})
+    pin = await cache.get([merge.graph.to_json().decode(), states.hex()], merged)
+    await asyncio.to_thread(cache.save)
+    return Pin.FromString(bytes(pin))
 
 
 def _is_merged(release: CompiledGraph, trained: CompiledGraph) -> bool:
@@ -327,7 +341,7 @@ async def _digest_for(session: Session, release: NetworkInfo, trained: Merge) ->
     adapter = ReleasedAdapter.of(await files_of(session, graph))
     if adapter is not None and not await adapter.is_from(trained):
         return ""
-    return (await trained.pin()).model_digest
+    return (await _pin_of(trained)).model_digest
 
 
 async def _has_layers(session: Session, release: CompiledGraph, trained: CompiledGraph) -> bool:
