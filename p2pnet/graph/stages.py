@@ -94,6 +94,11 @@ def stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[Stage, ...]:
     return tuple(_stage(graph, tuple(nodes)) for nodes in members)
 
 
+def whole_stage(graph: CompiledGraph) -> Stage:
+    """All nodes as one stage. `stages_of` begins one at each node that takes only inputs."""
+    return _stage(graph, tuple(node.id for node in (*graph.nodes, graph.loss)))
+
+
 def _stage(graph: CompiledGraph, nodes: tuple[str, ...]) -> Stage:
     own = dict.fromkeys(nodes)
     inputs = tuple(

@@ -103,6 +103,12 @@ def offered_cores(cpus: float | None) -> int:
     return max(1, math.floor(min(usable_cpus(), cpus or own_limits().cpus or math.inf)))
 
 
+def free_memory_bytes() -> int:
+    """The memory that this process can still get, also in a container."""
+    available, in_group = psutil.virtual_memory().available, own_limits().free_bytes
+    return int(available if in_group is None else min(available, in_group))
+
+
 def local_capabilities(
     *, cpus: float | None = None, memory_bytes: int | None = None
 ) -> Capabilities:
@@ -110,10 +116,9 @@ def local_capabilities(
 
     In a container, its limits apply. Blocks for up to 3 s if it has to run nvidia-smi.
     """
-    machine, group = psutil.virtual_memory(), own_limits()
+    group = own_limits()
     if memory_bytes is None:
-        free = machine.available if group.free_bytes is None else group.free_bytes
-        memory_bytes = min(free, machine.available) // 2
+        memory_bytes = free_memory_bytes() // 2
     return Capabilities(
         cpus=float(min(usable_cpus(), group.cpus or math.inf) if cpus is None else cpus),
         memory_bytes=memory_bytes,

@@ -1,4 +1,4 @@
-"""`submit` accepts torch's losses and optimizers, and can be repeated with `exist_ok`."""
+"""`submit` accepts torch's losses, and can be repeated with `exist_ok`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,8 @@ from small_network import SMALL, batch
 from torch import nn
 
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.from_torch.torch_settings import described_loss, described_optimizer
+from p2pnet.from_torch.torch_settings import described_loss
 from p2pnet.orchestrator.placement import plan_requests
-
-WEIGHTS = [nn.Parameter(torch.zeros(2))]
 
 
 @pytest.mark.parametrize(
@@ -41,21 +39,6 @@ def test_losses(given: object, meant: dict[str, Any]) -> None:
     assert described_loss(given) == meant
 
 
-@pytest.mark.parametrize(
-    ("given", "meant"),
-    [
-        ("Adam", {"type": "Adam"}),
-        (torch.optim.AdamW, {"type": "AdamW"}),
-        (torch.optim.AdamW(WEIGHTS), {"type": "AdamW"}),
-        (torch.optim.SGD(WEIGHTS, 0.1, momentum=0.9), {"type": "SGD", "lr": 0.1, "momentum": 0.9}),
-        (torch.optim.Adam(WEIGHTS, betas=(0.8, 0.9)), {"type": "Adam", "betas": [0.8, 0.9]}),
-        (torch.optim.Adam(WEIGHTS, amsgrad=True), {"type": "Adam", "amsgrad": True}),
-    ],
-)
-def test_optimizers(given: object, meant: dict[str, Any]) -> None:
-    assert described_optimizer(given) == meant
-
-
 class Mine(nn.Module):
     """A custom loss, whose code hosts do not have."""
 
@@ -69,12 +52,6 @@ class Mine(nn.Module):
             "cross_entropy is not a loss: pass for example",
         ),
         (described_loss, Mine(), "Mine is not torch's"),
-        (described_optimizer, 0.1, "float is not an optimizer: pass for example"),
-        (
-            described_optimizer,
-            torch.optim.SGD([{"params": WEIGHTS}, {"params": [nn.Parameter(torch.ones(1))]}]),
-            "several parameter groups",
-        ),
     ],
 )
 def test_unsupported_settings_are_reported(describe: Any, given: object, message: str) -> None:

@@ -67,11 +67,12 @@ class LocalTrainer:
             why = "the weights that a step uses depend on when training last began (staleness)"
         elif graph.experts == TRAIN:
             why = "callers train it (experts: train)"
-        elif len(self.runner.stages) > 1:
+        elif any(stage.elsewhere for stage in self.runner.stages):
             why = "other systems compute parts of it"
         if why:
             raise UsageError(f"{graph.name} cannot be replayed: {why}")
         self._graph = graph
+        self.runner.merge_stages()
         for vnode in graph.vnodes():
             preemption_point()
             if frozen is not None and graph.is_frozen(vnode):

@@ -24,7 +24,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_fillers
 from p2pnet.graph.packed import training_graph
 from p2pnet.graph.settings import TRAIN
-from p2pnet.graph.stages import stages_of
+from p2pnet.graph.stages import stages_of, whole_stage
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
@@ -132,6 +132,12 @@ class StageRunner(InferenceRunner):
         """Shares another runner's frozen component."""
         self._components[vnode] = other._components[vnode]
         self.recomputation.streams = other.recomputation.streams
+
+    def merge_stages(self) -> None:
+        """Makes the whole network, which must be here, one stage."""
+        if len(self.stages) > 1:
+            self.stages = (whole_stage(training_graph(self.graph)),)
+            self._runs = tuple(map(self._made.of_stage, self.stages))
 
     def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
         """Returns the indexes of the stages for exactly these VNodes, and adds any new stages.

@@ -9,7 +9,7 @@ import torch
 from three_models import MODELS, batches, graph_of, one_thread, parts
 
 from p2pnet.errors import SpecError
-from p2pnet.from_torch.torch_settings import described_optimizer
+from p2pnet.from_torch.torch_optimizer import read_optimizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.muon import hidden_matrices, muon_flops
 from p2pnet.graph.spec import load_spec
@@ -124,4 +124,4 @@ def test_training_resumes_from_saved_states(name: str) -> None:
 
 def test_torchs_class_is_refused_for_its_other_settings() -> None:
     with pytest.raises(SpecError, match="has AdamW's settings"):
-        described_optimizer(torch.optim.Muon)
+        read_optimizer(torch.optim.Muon, torch.nn.Identity())
