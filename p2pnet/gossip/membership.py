@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import MalformedError, RemoteError
@@ -63,7 +64,10 @@ class Membership:
     ) -> None:
         self._me = keypair.peer_id
         self._client = client
-        self._config = config = config or GossipConfig()
+        config = config or GossipConfig()
+        if client:
+            config = replace(config, sync_interval_s=config.client_sync_s, idle_sync_s=0.0)
+        self._config = config
         self._versions = versions = versions or Versions()
         self._table = table = MemberStates(self._me, config, base)
         self._detector = detector = FailureDetector(config, table, rng)

@@ -334,9 +334,10 @@ class MessageBuilder:
     ) -> bytes | None:
         """A message with the statements that the peer lacks in these buckets; None if none.
 
-        `theirs` are all the statements that the peer has sent for these buckets.
+        `theirs` are all the statements that the peer has sent for these buckets. A client sends
+        this too: the reply is how it learns that a member has left or failed.
         """
-        batch = self._batch()
+        batch = StatementBatch(self.config.statements_bytes_max)
         for index in told:
             for entry in self.table.roster.live_within(depth, index):
                 if entry.record.raw not in theirs:
@@ -348,7 +349,7 @@ class MessageBuilder:
 
     def _batch(self, *members: str) -> StatementBatch:
         """A new batch that starts with the records of these members and their accusations."""
-        # A client sends no statements, so its batches have no room.
+        # A client spreads no statements, so its batches have no room.
         batch = StatementBatch(0 if self.client else self.config.statements_bytes_max)
         for peer_id in members:
             self._add_member(batch, peer_id, record=True)

@@ -35,6 +35,7 @@ class GossipConfig:
     push_interval_s: float = 0.05  # batches news when much happens at once
     sync_interval_s: float = 10.0
     idle_sync_s: float = 90.0  # once nothing has changed for this long
+    client_sync_s: float = 3.0  # replaces both for a client, to which nobody pushes news
     sync_again_s: float = 0.5  # after a sync that brought new members; doubles each time
     request_timeout_s: float = 5.0
     digests_max: int = 512  # per message; a larger ring takes several

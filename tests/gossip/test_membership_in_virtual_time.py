@@ -278,6 +278,25 @@ def test_client_learns_of_all_members_and_is_unknown_to_them() -> None:
     )
 
 
+def test_client_learns_within_seconds_who_comes_leaves_and_fails() -> None:
+    world = settled(5, 12)
+    first, leaving, failing, *_ = world.list()
+    client = world.add(60, client=True)
+    world.feed(client, SyncWith(first.peer_id))
+    world.run(100)  # members now sync rarely
+
+    def state_of(peer_id: str) -> str:
+        member = client.core.member(peer_id)
+        return "" if member is None else str(member.state)
+
+    world.feed(newcomer := world.add(61), SyncWith(first.peer_id))
+    assert world.run(10, lambda: state_of(newcomer.peer_id) == "alive") is not None
+    world.feed(leaving, Leave())
+    assert world.run(10, lambda: state_of(leaving.peer_id) == "left") is not None
+    world.kill(failing)
+    assert world.run(20, lambda: state_of(failing.peer_id) == "failed") is not None
+
+
 def test_failed_members_are_forgotten_after_a_while() -> None:
     assert GossipConfig().forget_s == 24 * 3600
     world = World(2, config=GossipConfig(forget_s=600))
