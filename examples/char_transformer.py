@@ -9,16 +9,9 @@ bits per character on held-out text, and a sample.
 """
 
 import argparse
-import json
 import math
-import os
-import subprocess
-import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -95,43 +88,7 @@ def bits_per_character(net: p2pnet.Network, text: np.ndarray, context: int) -> f
     return loss.item() / math.log(2)
 
 
-@contextmanager
-def local_swarm(nodes: int) -> Iterator[str]:
-    """Runs temporary nodes on this machine; yields the first one's data directory."""
-    with tempfile.TemporaryDirectory() as directory:
-        peers, log = Path(directory, "peers.txt"), Path(directory, "log.txt")
-        environment = {k: v for k, v in os.environ.items() if k != "P2PNET_BOOTSTRAP"}
-        processes = []
-        try:
-            for number in range(nodes):
-                command = [sys.executable, "-m", "p2pnet", "join", "--json", "--until-eof"]
-                command += ["--listen", "/ip4/127.0.0.1/tcp/0", "--dedicated"]
-                command += ["--data-dir", f"{directory}/{number}"]
-                command += ["--bootstrap", str(peers)] if number else []
-                pipe = subprocess.PIPE
-                with log.open("a") as errors:
-                    process = subprocess.Popen(
-                        command,
-                        stdin=pipe,
-                        stdout=pipe,
-                        stderr=errors,
-                        text=True,
-                        env=environment,
-                    )
-                processes.append(process)
-                line = process.stdout.readline()
-                if not line:
-                    sys.exit(f"a node did not start:\n{log.read_text()}")
-                with peers.open("a") as file:
-                    print(json.loads(line)["link"], file=file)
-            yield f"{directory}/0"
-        finally:
-            for process in processes:  # no need to drain them: the whole swarm ends
-                process.kill()
-                process.communicate()
-
-
-def run(options: argparse.Namespace, data_dir: str | None) -> None:
+def run(options: argparse.Namespace, client: p2pnet.Client) -> None:
     text = open_text("python-reference:train")
     model = CharTransformer(options.width, options.blocks, options.context)
     began = time.monotonic()
@@ -145,33 +102,33 @@ def run(options: argparse.Namespace, data_dir: str | None) -> None:
                 flush=True,
             )
 
-    with p2pnet.Client(options.bootstrap, data_dir=data_dir) as client:
-        net = client.submit(
-            model,
-            name=options.name,
-            input_shape=[options.context],
-            optimizer={"type": "AdamW", "lr": options.lr},
-            micro_batches=options.micro_batches,
-            batch_max=256,
-        )
-        net.train(
-            windows(text, options.context, options.batch_size, options.steps),
-            on_step=on_step,
-        )
-        unseen = open_text("python-reference:test")[:20_000]
-        bits = bits_per_character(net, unseen, options.context)
-        print(f"on held-out text: {bits:.2f} bits per character")
-        began = time.monotonic()
-        print(f"\n{options.prompt}", end="")
-        for piece in net.generate(options.prompt, tokens=options.tokens, temperature=0.7):
-            print(piece, end="", flush=True)
-        print(f"\n\n{options.tokens / (time.monotonic() - began):.0f} characters per second")
+    net = client.submit(
+        model,
+        name=options.name,
+        input_shape=[options.context],
+        optimizer={"type": "AdamW", "lr": options.lr},
+        micro_batches=options.micro_batches,
+        batch_max=256,
+    )
+    net.train(
+        windows(text, options.context, options.batch_size, options.steps),
+        on_step=on_step,
+    )
+    unseen = open_text("python-reference:test")[:20_000]
+    bits = bits_per_character(net, unseen, options.context)
+    print(f"on held-out text: {bits:.2f} bits per character")
+    began = time.monotonic()
+    print(f"\n{options.prompt}", end="")
+    for piece in net.generate(options.prompt, tokens=options.tokens, temperature=0.7):
+        print(piece, end="", flush=True)
+    print(f"\n\n{options.tokens / (time.monotonic() - began):.0f} characters per second")
 
 
 if __name__ == "__main__":
     options = parser.parse_args()
     if options.bootstrap or options.data_dir:
-        run(options, options.data_dir)
+        swarm = p2pnet.Client(options.bootstrap, data_dir=options.data_dir)
     else:
-        with local_swarm(options.nodes) as data_dir:
-            run(options, data_dir)
+        swarm = p2pnet.testing.Swarm(options.nodes)
+    with swarm as client:
+        run(options, client)

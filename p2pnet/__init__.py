@@ -16,19 +16,30 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 from p2pnet.base.versions import VERSION
 
 __version__ = VERSION
-__all__ = ["AsyncClient", "AsyncNetwork", "Client", "Network", "__version__"]
+__all__ = [
+    "AsyncClient", "AsyncNetwork", "Client", "MemberFailed", "MemberJoined", "MemberLeft",
+    "Network", "Node", "Snapshot", "VNodeMoved", "__version__",
+]  # fmt: skip
 
 if TYPE_CHECKING:
     from p2pnet.api.async_client import AsyncClient
     from p2pnet.api.async_network import AsyncNetwork
     from p2pnet.api.blocking import Client, Network
+    from p2pnet.api.node import Node
+    from p2pnet.api.watch import MemberFailed, MemberJoined, MemberLeft, Snapshot, VNodeMoved
 
-_MODULES = {"AsyncClient": "async_client", "AsyncNetwork": "async_network"}
+_MODULES = {
+    "AsyncClient": "api.async_client",
+    "AsyncNetwork": "api.async_network",
+    "Client": "api.blocking",
+    "Network": "api.blocking",
+    "Node": "api.node",
+}
 
 
 def __getattr__(name: str) -> Any:
     if name == "testing":
         return import_module("p2pnet.testing")
     if name in __all__ and name != "__version__":
-        return getattr(import_module(f"p2pnet.api.{_MODULES.get(name, 'blocking')}"), name)
+        return getattr(import_module(f"p2pnet.{_MODULES.get(name, 'api.watch')}"), name)
     raise AttributeError(f"module 'p2pnet' has no attribute {name!r}")

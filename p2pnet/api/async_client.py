@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+from contextlib import ExitStack, aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.api.community import Governance
 from p2pnet.api.model_import import ModelImporter
+from p2pnet.api.trio_portal import TrioPortal, also_for_trio, in_asyncio, stop_after
+from p2pnet.api.watch import Change, Snapshot, watch
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
@@ -33,6 +35,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.inspection.dataset_listing import list_rows, row_of
 from p2pnet.inspection.describe import member_json
 from p2pnet.net import identity
+from p2pnet.net.bridge import AsyncioThread
 from p2pnet.platforms.paths import is_checkpoint
 from p2pnet.records.dataset_sources import check_license
 from p2pnet.records.manifest import Terms
@@ -76,10 +79,11 @@ class ModelSettings(TypedDict, total=False):
     trainable: bool
 
 
+@also_for_trio(without=("open", "close"))
 class AsyncClient(Governance, ModelImporter):
     """A client of a swarm. It connects through the local node, or through `bootstrap` peers.
 
-    Use it in `async with`. It then belongs to the running event loop.
+    Use it in `async with`. It then belongs to the running event loop, of asyncio or trio.
 
     Args:
         bootstrap: the link of a private swarm or a public community; a public swarm's multiaddrs
@@ -94,6 +98,8 @@ class AsyncClient(Governance, ModelImporter):
         UsageError: on entry, if no local node is running and `bootstrap` is not given.
         UnreachableError: on entry, if `bootstrap` leads to no member that admits the client.
     """
+
+    _thread: AsyncioThread | None = None  # runs the client of a trio program
 
     def __init__(
         self,
@@ -125,6 +131,8 @@ class AsyncClient(Governance, ModelImporter):
 
     async def open(self) -> None:
         """Connects to the swarm. `async with` calls this."""
+        if not in_asyncio():
+            return await self._open_for_trio()
         socket = control_socket(self._data_dir, self._sources, self._kad_protocol)
         path = await asyncio.to_thread(self._stack.enter_context, socket)
         shown = tickets.kept(self._data_dir, wall_ms())
@@ -135,6 +143,15 @@ class AsyncClient(Governance, ModelImporter):
         self._session.prompt_choices = self._data_dir / "prompts"
         self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
 
+    async def _open_for_trio(self) -> None:
+        self._thread = AsyncioThread("p2pnet-client-grpc")
+        self._thread.start()
+        try:
+            await TrioPortal(self._thread).run(self.open)
+        except BaseException:
+            await self.close()
+            raise
+
     def _keys(self) -> list[KeyPair]:
         """The keys that identify this client to peers."""
         with suppress(LocalError, OSError):
@@ -143,6 +160,9 @@ class AsyncClient(Governance, ModelImporter):
 
     async def close(self) -> None:
         """Closes all connections. `async with` calls this."""
+        if not in_asyncio():
+            thread, self._thread = self._thread, None
+            return await stop_after(thread, self.close) if thread else None
         session, self._session = self._session, None
         if self._ticket_task is not None:
             self._ticket_task.cancel()
@@ -178,6 +198,27 @@ class AsyncClient(Governance, ModelImporter):
     async def networks(self) -> list[dict[str, Any]]:
         """Lists the networks that members host, as `p2pnet networks --json` prints them."""
         return await with_timeout(self.session.networks(), LIST_NETWORKS_S)
+
+    async def watch(
+        self, *networks: NetworkRef, for_s: float | None = None
+    ) -> AsyncGenerator[Snapshot | Change, None]:
+        """Follows the swarm's members, and the hosts of these networks' VNodes.
+
+        Yields a `Snapshot`, and then a `MemberJoined`, `MemberLeft`, `MemberFailed` or `VNodeMoved`
+        for each change to it. A move is seen within about a second, also after the orchestrator was
+        replaced.
+
+        Args:
+            for_s: end after this many seconds; by default never.
+
+        Raises:
+            NotFoundError: there is no such network.
+            UsageError: a network was cancelled, or the local node has stopped.
+        """
+        handles = [(await self.network(name))._network for name in networks]
+        async with aclosing(watch(self.session, handles, for_s)) as events:
+            async for event in events:
+                yield event
 
     async def submit(
         self,
@@ -314,7 +355,8 @@ class AsyncClient(Governance, ModelImporter):
         """Stores a dataset on peers under a name. Returns it as `p2pnet data show --json` does.
 
         Args:
-            data: samples and targets as arrays or tensors, or a name as for `p2pnet train --data`.
+            data: samples and targets as arrays or tensors, a Dataset or DataLoader of torch, or a
+                name as for `p2pnet train --data`.
             model: a language model's network. The data is stored as its tokens, for all networks
                 with the same vocabulary.
             license: the identifier of the data's licence, such as "cc-by-4.0", for model cards.
@@ -327,7 +369,8 @@ class AsyncClient(Governance, ModelImporter):
         check_license(license)
         owner = self.owner()
         graph = await (await self.network(model)).graph() if model else None
-        source = whole_dataset(await recognize(data, columns=columns, label=label), "register_data")
+        given = await recognize(data, columns=columns, label=label)
+        source = await whole_dataset(given, "register_data")
         dataset = await source.register(self.session, owner, name, graph, license)
         return await row_of(self.session, dataset, await datasets.holders_of(self.session, dataset))
 
@@ -385,7 +428,8 @@ class AsyncClient(Governance, ModelImporter):
 
     async def samples(self, data: Data) -> tuple[Array, Array]:
         """Returns samples and targets as numpy arrays. `data` is as for `register_data`."""
-        return await whole_dataset(await recognize(data), "samples").samples(self.session)
+        source = await whole_dataset(await recognize(data), "samples", is_stored=False)
+        return await source.samples(self.session)
 
     async def drop_data(self, name: str) -> dict[str, Any]:
         """Deletes a dataset that you registered, by name or id, and the copies that jobs made.

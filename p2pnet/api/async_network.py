@@ -14,11 +14,13 @@ from p2pnet.api.language_model import LanguageModel
 from p2pnet.api.network_inference import NetworkInference
 from p2pnet.api.network_trainer import NetworkTrainer
 from p2pnet.api.network_weights import NetworkWeights
+from p2pnet.api.trio_portal import also_for_trio
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
 from p2pnet.errors import UsageError
+from p2pnet.net.bridge import AsyncioThread
 from p2pnet.training.data.community_data import mix_references
-from p2pnet.training.data.intake import Data, recognize, whole_dataset
+from p2pnet.training.data.intake import Data, recognize, whole_dataset, with_batch_size
 from p2pnet.training.fine_tuning import (
     USUAL_ADAPTER,
     BaseModel,
@@ -32,8 +34,13 @@ _ATTACHED_OPTIONS = "on_step", "on_epoch", "on_notice", "callbacks", "log", "pro
 _DETACHED_OPTIONS = ("after",)
 
 
+@also_for_trio()
 class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference, NetworkWeights):
     """A network in the swarm. Get one from `AsyncClient.submit` or `AsyncClient.network`."""
+
+    @property
+    def _thread(self) -> AsyncioThread | None:
+        return getattr(self._client, "_thread", None)
 
     async def fine_tune(
         self,
@@ -104,10 +111,11 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         if adapter is None:
             adapter = "" if (await self.graph()).trainable and not name else USUAL_ADAPTER
         options["validation"] = validation
-        request = FineTuning.parse(adapter, name, max_length, **options)
+        request = FineTuning.parse(adapter, name, max_length, **with_batch_size(options, data))
         if data is None and not (columns or label):
             data = await with_timeout(mix_references(session))
-        tuned, source = self, whole_dataset(await read(data, self._data), "fine_tune")
+        tuned = self
+        source = await whole_dataset(await read(data, self._data), "fine_tune", self._data)
         if request.adaptation is not None:
             start = await with_timeout(starting_model(session, self.info))
             base = self if start is self.info else type(self)(self._client, start)

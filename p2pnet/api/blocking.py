@@ -8,155 +8,47 @@ where they may block and be interrupted.
 from __future__ import annotations
 
 import asyncio
-import queue
-import threading
 from collections.abc import (
     AsyncGenerator,
-    AsyncIterator,
     Callable,
     Coroutine,
     Generator,
-    Iterable,
     Mapping,
     Sequence,
 )
-from concurrent.futures import CancelledError, Future
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import update_wrapper, wraps
 from pathlib import Path
 from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
-    Literal,
     ParamSpec,
     Protocol,
     Self,
     TypeVar,
-    TypeVarTuple,
-    Unpack,
 )
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.api.model_import import ModelImporter
+from p2pnet.api.portal import EXHAUSTED, Portal
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.callbacks import Callback, FunctionCallback
 from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
 from p2pnet.client.networks import NetworkRef
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import CancelledByUs
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
-from p2pnet.platforms.processes import next_of
-from p2pnet.records.manifest import community_of
-from p2pnet.training.audit.audited_run import Audit
-from p2pnet.training.data.intake import recognize
-from p2pnet.training.data.training_data import TrainingData
-from p2pnet.training.epochs import EpochBatches, Recognized, epochs_of
 
 if TYPE_CHECKING:
     from torch import nn
 
 
 T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 P = ParamSpec("P")
 Twin = TypeVar("Twin")
 Twin_co = TypeVar("Twin_co", covariant=True)
-
-CANCEL_S = 10.0
-
-_END: Any = object()
-
-
-class Portal:
-    """Runs a coroutine on the loop's thread, and lets it call back into the caller's thread."""
-
-    def __init__(self, thread: AsyncioThread) -> None:
-        self._thread = thread
-        self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-
-    def run(self, coro_fn: Callable[[Unpack[Ts]], Coroutine[Any, Any, T]], *args: *Ts) -> T:
-        """Runs `coro_fn(*args)` and serves its callbacks until it ends. Ctrl-C cancels it.
-
-        Raises:
-            CancelledByUs: the client was closed in the meantime.
-        """
-        ended = threading.Event()
-
-        async def run_and_signal() -> T:
-            try:
-                return await coro_fn(*args)
-            finally:
-                ended.set()
-
-        future = self._thread.submit(run_and_signal)
-        future.add_done_callback(lambda _: self._work.put(None))
-        try:
-            while (work := next_of(self._work)) is not None:
-                work()
-            return future.result()
-        except CancelledError:
-            raise CancelledByUs("the client was closed") from None
-        except BaseException:
-            if future.cancel():
-                ended.wait(CANCEL_S)  # lets the coroutine clean up
-            raise
-
-    async def call(self, function: Callable[[Unpack[Ts]], T], *args: *Ts) -> T:
-        """From the event loop, runs `function(*args)` in the caller's thread."""
-        result: Future[T] = Future()
-        result.set_running_or_notify_cancel()  # so that it accepts a result that nobody awaits
-
-        def work() -> None:
-            try:
-                result.set_result(function(*args))
-            except StopIteration as error:  # which asyncio refuses; wrapped as in PEP 479
-                problem = RuntimeError("a callback raised StopIteration")
-                problem.__cause__ = error
-                result.set_exception(problem)
-            except Exception as error:
-                result.set_exception(error)
-
-        self._work.put(work)
-        return await asyncio.wrap_future(result)
-
-    async def iterate(self, items: Callable[[], Iterable[T]]) -> AsyncIterator[T]:
-        """Iterates over `items()` in the caller's thread."""
-        iterator = await self.call(lambda: iter(items()))
-        while (item := await self.call(next, iterator, _END)) is not _END:
-            yield item
-
-
-class _PortalCallback(Callback):
-    """Forwards events to a program's callback, in the program's thread."""
-
-    def __init__(self, portal: Portal, callback: Callback) -> None:
-        self._portal, self._callback = portal, callback
-
-    def on_begin(self, steps: int | None, done: int) -> object:
-        return self._portal.call(self._callback.on_begin, steps, done)
-
-    def on_step(self, step: int, loss: float) -> object:
-        self._callback.steps_done = self.steps_done
-        return self._portal.call(self._callback.on_step, step, loss)
-
-    def on_progress(self, done: float, tokens: float) -> object:
-        return self._portal.call(self._callback.on_progress, done, tokens)
-
-    def on_estimate(self, seconds_left: float | None) -> object:
-        return self._portal.call(self._callback.on_estimate, seconds_left)
-
-    def on_rollouts(self, row: Mapping[str, Any]) -> object:
-        return self._portal.call(self._callback.on_rollouts, row)
-
-    def on_validation(self, score: Mapping[str, Any]) -> object:
-        return self._portal.call(self._callback.on_validation, score)
-
-    def on_epoch(self, row: dict[str, Any]) -> object:
-        return self._portal.call(self._callback.on_epoch, row)
 
 
 class _Blocking(Protocol[Twin_co]):
@@ -167,6 +59,8 @@ class _Blocking(Protocol[Twin_co]):
 
     def _wait(self, coro: Coroutine[Any, Any, T]) -> T: ...
 
+    def _portal(self) -> Portal: ...
+
 
 def blocking(
     method: Callable[Concatenate[Twin, P], Coroutine[Any, Any, T]],
@@ -176,6 +70,18 @@ def blocking(
     @wraps(method)
     def call(self: _Blocking[Twin], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._wait(method(self._twin, *args, **kwargs))
+
+    return call
+
+
+def reading(
+    method: Callable[Concatenate[Twin, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[_Blocking[Twin], P], T]:
+    """Like `blocking`, for a method that takes data, which the program's thread then reads."""
+
+    @wraps(method)
+    def call(self: _Blocking[Twin], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._portal().run(lambda: method(self._twin, *args, **kwargs))
 
     return call
 
@@ -213,14 +119,14 @@ def _iterate(owner: _Blocking[Any], items: AsyncGenerator[T, None]) -> Generator
 
     async def next_item() -> T:
         async with turn:
-            return await anext(items, _END)
+            return await anext(items, EXHAUSTED)
 
     async def close() -> None:
         async with turn:
             await items.aclose()
 
     try:
-        while (item := owner._wait(next_item())) is not _END:
+        while (item := owner._wait(next_item())) is not EXHAUSTED:
             yield item
     finally:
         with suppress(CancelledByUs):  # a client that was closed first has closed `items` too
@@ -267,14 +173,15 @@ class Client:
 
     members = blocking(AsyncClient.members)
     networks = blocking(AsyncClient.networks)
-    register_data = blocking(AsyncClient.register_data)
+    watch = streaming(AsyncClient.watch)
+    register_data = reading(AsyncClient.register_data)
     preview_data = blocking(AsyncClient.preview_data)
     datasets = blocking(AsyncClient.datasets)
     dataset = blocking(AsyncClient.dataset)
     read_data = blocking(AsyncClient.read_data)
     training_mix = blocking(AsyncClient.training_mix)
     needs_training = blocking(AsyncClient.needs_training)
-    samples = blocking(AsyncClient.samples)
+    samples = reading(AsyncClient.samples)
     drop_data = blocking(AsyncClient.drop_data)
     withdraw_data = blocking(AsyncClient.withdraw_data)
     jobs = blocking(AsyncClient.jobs)
@@ -338,6 +245,9 @@ class Client:
 
     _wait = wait
 
+    def _portal(self) -> Portal:
+        return Portal(self.thread)
+
     def start(self, coro: Coroutine[Any, Any, None]) -> None:
         """Starts a coroutine on the session's loop without waiting for it."""
         self.thread.submit(lambda: coro)
@@ -352,6 +262,9 @@ class Network:
 
     def _wait(self, coro: Coroutine[Any, Any, T]) -> T:
         return self._client.wait(coro)
+
+    def _portal(self) -> Portal:
+        return Portal(self._client.thread)
 
     @property
     def info(self) -> NetworkInfo:
@@ -373,9 +286,9 @@ class Network:
         """The network's compiled graph."""
         return self._wait(self._twin.graph())
 
-    samples = blocking(AsyncNetwork.samples)
-    register_data = blocking(AsyncNetwork.register_data)
-    inputs = blocking(AsyncNetwork.inputs)
+    samples = reading(AsyncNetwork.samples)
+    register_data = reading(AsyncNetwork.register_data)
+    inputs = reading(AsyncNetwork.inputs)
     classes = blocking(AsyncNetwork.classes)
 
     @signature_of(AsyncNetwork.train)
@@ -385,20 +298,11 @@ class Network:
         See `AsyncNetwork.train`. Batches are created and callbacks run in the calling thread,
         except `on_notice`, which runs in the client's background thread.
         """
-        portal = Portal(self._client.thread)
-        callbacks = options.pop("callbacks", ())
-        functions = FunctionCallback(options.pop("on_step", None), options.pop("on_epoch", None))
-        called = [_PortalCallback(portal, callback) for callback in (functions, *callbacks)]
-        graph = self._wait(self._twin.graph())
-        # Peers cut the batches in rounds, so a stored corpus need not be downloaded. A community
-        # checks whose dataset it is, which its samples would not show.
-        as_whole = (graph.rounds and graph.is_packed) or community_of(self._twin.info.manifest)
-        data = None if batches is None else self._wait(recognize(batches, self._twin._data))
-        if data is not None and not (as_whole and isinstance(data, TrainingData)):
-            data = self._local_batches(portal, data, **options)
+        portal = self._portal()
+        callbacks = portal.forward_callbacks(options)
         try:
-            return portal.run(lambda: self._twin.train(data, callbacks=called, **options))
-        finally:  # after Ctrl-C, the portal no longer forwards calls
+            return portal.run(lambda: self._twin.train(batches, **options))
+        finally:
             for callback in callbacks:
                 callback.on_end()
 
@@ -406,26 +310,10 @@ class Network:
     def fine_tune(self, data: Any = None, *, detach: bool = False, **options: Any) -> Network:
         """Trains with the defaults of `p2pnet train`; see `AsyncNetwork.fine_tune`."""
         preparing = self._twin._prepare_fine_tuning(data, detach=detach, **options)
-        twin, data, options = self._wait(preparing)
+        twin, data, options = self._portal().run(lambda: preparing)
         tuned = Network(self._client, twin)
         (tuned.begin_job if detach else tuned.train)(data, **options)
         return tuned
-
-    def _local_batches(
-        self,
-        portal: Portal,
-        data: Recognized,
-        *,
-        epochs: int | Literal["auto"] = 1,
-        batch_size: int | None = None,
-        seed: int | None = None,
-        **others: object,
-    ) -> EpochBatches:
-        """Returns each epoch's batches, arranged so that the program's thread creates them."""
-        count = 1 if epochs == "auto" else epochs
-        fed = self._wait(epochs_of(self._twin._data, data, count, batch_size, seed))
-        batches_of: Any = fed.of
-        return replace(fed, of=lambda epoch: portal.iterate(lambda: batches_of(epoch)))
 
     def local(self) -> Network:
         """Returns it for inputs that must never leave this machine; see `AsyncNetwork.local`."""
@@ -433,21 +321,11 @@ class Network:
 
     runs_locally = blocking(AsyncNetwork.runs_locally)
     who_answers = blocking(AsyncNetwork.who_answers)
-    evaluate = blocking(AsyncNetwork.evaluate)
-    begin_job = blocking(AsyncNetwork.begin_job)
+    evaluate = reading(AsyncNetwork.evaluate)
+    begin_job = reading(AsyncNetwork.begin_job)
     job = blocking(AsyncNetwork.job)
     stop_job = blocking(AsyncNetwork.stop_job)
-
-    @signature_of(AsyncNetwork.audit)
-    def audit(self, batches: Any, **options: Any) -> Audit:
-        """Replays the steps between two commits on this machine; see `AsyncNetwork.audit`."""
-        portal = Portal(self._client.thread)
-        graph, data = self.graph, self._wait(recognize(batches, self._twin._data))
-        # A job's objective decides how its records become samples, so the audit reads them itself.
-        if not (graph.rounds and graph.is_packed and isinstance(data, TrainingData)):
-            data = self._local_batches(portal, data, **options)
-        return portal.run(lambda: self._twin.audit(data, **options))
-
+    audit = reading(AsyncNetwork.audit)
     train_step = blocking(AsyncNetwork.train_step)
     backward = blocking(AsyncNetwork.backward)
     backward_parts = blocking(AsyncNetwork.backward_parts)

@@ -24,7 +24,6 @@ from p2pnet.records.access import TICKET_MS_MAX
 from p2pnet.training import commits
 from p2pnet.training.data.intake import Data, recognize, whole_dataset
 from p2pnet.training.data.network_data import NetworkData
-from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import all_samples
 from p2pnet.training.feeder.step_queue import QueuedBatch, StepQueue
 from p2pnet.v1 import orchestrator_pb2
@@ -70,9 +69,10 @@ class NetworkBase:
 
     # Data
 
-    async def inputs(self, data: str | TrainingData, name: str = "") -> Array:
+    async def inputs(self, data: Data, name: str = "") -> Array:
         """Returns only the samples, for the input `name` if there are several. See `samples`."""
-        return await self._data.inputs(whole_dataset(await recognize(data), "inputs"), name)
+        source = await whole_dataset(await recognize(data), "inputs", is_stored=False)
+        return await self._data.inputs(source, name)
 
     async def classes(self) -> tuple[str, ...]:
         """Returns the network's class names, in the order of its outputs.
@@ -114,7 +114,7 @@ class NetworkBase:
             UsageError: the data does not fit the network.
         """
         session, owner = self._client.session, self._client.owner()
-        source = whole_dataset(await recognize(data, self._data), "register_data")
+        source = await whole_dataset(await recognize(data, self._data), "register_data", self._data)
         dataset_id, _ = await self._data.upload(source)
         dataset, holders = await with_timeout(datasets.existing(session, dataset_id))
         if not dataset.about.expires_at_ms:

@@ -39,7 +39,7 @@ from p2pnet.training.batch_size import GRPO_BATCH_SIZE, usual_batch_size
 from p2pnet.training.batches import as_array
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.epoch_size import loaded_size, stored_size
-from p2pnet.training.data.intake import Data, job_data, recognize
+from p2pnet.training.data.intake import Data, job_data, recognize, with_batch_size
 from p2pnet.training.data.overlap import overlap_message, overlap_warning
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import Batches, Epochs, Recognized, all_samples, epochs_of
@@ -108,8 +108,8 @@ class NetworkTrainer(NetworkBase):
                 iterated once per epoch, with `async for` if possible. A function is called with
                 the epoch (from 1) and returns its batches. A batch needs at least one sample per
                 micro-batch; the first micro-batches get the remainder. A whole dataset (as for
-                `begin_job`, or a Dataset of torch or Hugging Face) is shuffled every epoch and
-                split into batches. In a community, the default is its training mix.
+                `begin_job`) is shuffled every epoch and split into batches. In a community, the
+                default is its training mix.
             lr: the learning rate from now on, also for later runs. By default it is unchanged.
             on_step: called with (step, loss) for each decided step. The loss is NaN in the rare
                 case that the step counts but its result was lost with an orchestrator.
@@ -140,6 +140,7 @@ class NetworkTrainer(NetworkBase):
         if needs_job or access_of(await self.status(), graph).restricts_data:
             callbacks = all_callbacks(callbacks, log, progress)
             given = cast("JobOptions", {**options, "epochs": epochs, "lr": lr})
+            terms = jobs.terms_of(**(given := with_batch_size(given, batches)))
             return await self._train_by_job(
                 data, validation, callbacks, terms, given, resume=resume
             )
@@ -341,8 +342,8 @@ class NetworkTrainer(NetworkBase):
         """Starts a detached job, which continues without this program. Returns its number of steps.
 
         Args:
-            data: samples and targets, or a reference as for `p2pnet train --data`. Peers store it.
-                In a community, the default is its training mix.
+            data: samples and targets, a Dataset or DataLoader, or a reference as for `p2pnet train
+                --data`. Peers store it. In a community, the default is its training mix.
             after: another network. This job is queued until that one's job has ended.
             epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
                 For a language model with a `max_length`, the default batch size is 8; for GRPO 4.
@@ -369,6 +370,7 @@ class NetworkTrainer(NetworkBase):
             UsageError: the data does not fit, somebody else is training the network, or you lack
                 permission.
         """
+        options = with_batch_size(options, data)
         network, terms = self._network, jobs.terms_of(**options)
         graph = await self.graph()
         check_rehearsal(graph, terms)

@@ -15,6 +15,7 @@ from p2pnet.data import tables
 from p2pnet.data.column_selection import ALL_COLUMNS, LABELS, Selection
 from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
 from p2pnet.data.columns import Array as Array
+from p2pnet.data.disk_arrays import converted, slices
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names, read_labels
 from p2pnet.data.sorted_slices import warn_if_sorted
@@ -135,31 +136,35 @@ def _find_array(
     raise UsageError(f"{path} has {available}, but needs {needed}")
 
 
-def as_numbers(place: object, key: str, array: Array) -> Array:
-    """Converts an array to float32 or int64. Raises UsageError if a value does not fit."""
-    if array.dtype.kind == "f":
-        if not np.isfinite(array).all():
-            first = int(np.argwhere(~np.isfinite(array))[0][0])
-            raise UsageError(
-                f"{key} in {place} has a value that is not a number (NaN or infinite), first in "
-                f"sample {first}: leave such samples out, or fill them"
-            )
-        return _narrowed(place, key, array, np.float32, float(np.finfo(np.float32).max))
-    if array.dtype.kind in "iub":
-        return _narrowed(place, key, array, np.int64, np.iinfo(np.int64).max)
-    raise UsageError(f"{key} in {place} has type {array.dtype}, but needs numbers")
+def as_numbers(place: object, key: str, array: Array, first: int = 0) -> Array:
+    """Converts an array to float32 or int64. Raises UsageError if a value does not fit.
+
+    `first` is the number of its first sample, for messages.
+    """
+    if array.dtype.kind not in "fiub":
+        raise UsageError(f"{key} in {place} has type {array.dtype}, but needs numbers")
+    dtype = np.dtype(np.float32 if array.dtype.kind == "f" else np.int64)
+    for start, part in slices(array):
+        _check_values(f"{key} in {place}", part, dtype, first + start)
+    return converted(array, dtype)
 
 
-def _narrowed(place: object, key: str, array: Array, dtype: type[Any], most: float) -> Array:
+def _check_values(what: str, array: Array, dtype: np.dtype[Any], first: int) -> None:
+    if dtype.kind == "f" and not np.isfinite(array).all():
+        sample = first + int(np.argwhere(~np.isfinite(array))[0][0])
+        raise UsageError(
+            f"{what} has a value that is not a number (NaN or infinite), first in sample "
+            f"{sample}: leave such samples out, or fill them"
+        )
     if not np.can_cast(array.dtype, dtype):
+        most = float(np.finfo(dtype).max) if dtype.kind == "f" else np.iinfo(dtype).max
         beyond = (array > most) if array.dtype.kind == "u" else (np.abs(array) > most)
         if beyond.any():
             where = np.argwhere(beyond)[0]
             raise UsageError(
-                f"{key} in {place} has {array[tuple(where)]} in sample {where[0]}, but "
-                f"{dtype.__name__} ends at {most:.3g}: scale the values down"
+                f"{what} has {array[tuple(where)]} in sample {first + where[0]}, but "
+                f"{dtype} ends at {most:.3g}: scale the values down"
             )
-    return array.astype(dtype, copy=False)
 
 
 @contextmanager
@@ -177,7 +182,13 @@ def _read_errors(path: Path) -> Iterator[None]:
 
 
 def _is_one_hot(y: Array) -> bool:
-    return bool(((y == 0) | (y == 1)).all() and (y.sum(-1) == 1).all())
+    return all(
+        ((part == 0) | (part == 1)).all() and (part.sum(-1) == 1).all() for _, part in slices(y)
+    )
+
+
+def _are_integers(array: Array) -> bool:
+    return all((part == np.round(part)).all() for _, part in slices(array))
 
 
 def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str) -> Array:
@@ -188,9 +199,9 @@ def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str) -> Array:
     if x.shape[1:] != taken and np.prod(x.shape[1:]) == np.prod(taken):
         log.warning("samples of %s are taken as %s", list(x.shape[1:]), list(taken))
         x = x.reshape(len(x), *taken)
-    if dtype == "int64" and x.dtype.kind == "f" and (x == np.round(x)).all():
-        return x.astype(np.int64)
-    return x.astype(np.float32) if dtype == "float32" and x.dtype.kind in "iub" else x
+    if dtype == "int64" and x.dtype.kind == "f" and _are_integers(x):
+        return converted(x, np.int64)
+    return converted(x, np.float32) if dtype == "float32" and x.dtype.kind in "iub" else x
 
 
 def fit_targets(y: Array, wanted: tuple[int, ...], dtype: str) -> Array:
@@ -203,6 +214,6 @@ def fit_targets(y: Array, wanted: tuple[int, ...], dtype: str) -> Array:
     if classes and y.ndim == len(wanted) + 2 and _is_one_hot(y):
         log.warning("labels are one-hot: each is converted to its class index")
         y = y.argmax(-1)
-    if classes and y.dtype.kind == "f" and (y == np.round(y)).all():
-        y = y.astype(np.int64)
-    return y.astype(np.float32) if not classes and y.dtype.kind in "iub" else y
+    if classes and y.dtype.kind == "f" and _are_integers(y):
+        y = converted(y, np.int64)
+    return converted(y, np.float32) if not classes and y.dtype.kind in "iub" else y

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-import shutil
-import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
@@ -14,9 +12,9 @@ import numpy as np
 
 from p2pnet.base.safetensors_header import parse_header
 from p2pnet.base.tasks import all_of, for_each
-from p2pnet.base.units import format_size
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Array, Samples
+from p2pnet.data.disk_arrays import check_space, on_disk
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.token_samples import TokenSamples, TokenWriter
 from p2pnet.errors import ForgedError, ResourceError, UsageError
@@ -29,7 +27,7 @@ PART_BYTES = 4 << 20  # cheap to resend; larger only if there would be too many 
 
 def part_samples(x: Array, y: Array, parts_max: int, part_bytes_max: int) -> int:
     """Returns the number of samples per shard. Raises UsageError if the dataset is too large."""
-    sample_bytes = max(1, sum(_narrow(array)[:1].nbytes for array in (x, y)))
+    sample_bytes = max(1, sum(_stored_dtype(array).itemsize * array[:1].size for array in (x, y)))
     samples = max(PART_BYTES // sample_bytes, -(-len(x) // parts_max), 1)
     if samples * sample_bytes > part_bytes_max:
         limit = parts_max * part_bytes_max >> 30
@@ -45,7 +43,7 @@ def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> 
     """
     from safetensors.numpy import save
 
-    x, y = _narrow(x), _narrow(y)
+    dtypes = {"x": _stored_dtype(x), "y": _stored_dtype(y)}
     # One metadata key: safetensors writes several in random order, and equal data needs equal
     # bytes.
     about = None if names == NAMELESS else {"names": _names_json(names)}
@@ -55,7 +53,7 @@ def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> 
         )
     for start in range(0, len(x), samples):
         part = {"x": x[start : start + samples], "y": y[start : start + samples]}
-        yield save({name: np.ascontiguousarray(array) for name, array in part.items()}, about)
+        yield save({name: np.ascontiguousarray(part[name], dtypes[name]) for name in part}, about)
 
 
 def _names_json(names: Names) -> str:
@@ -65,27 +63,10 @@ def _names_json(names: Names) -> str:
     return json.dumps({"classes": names.classes, "columns": names.columns})
 
 
-def _narrow(array: Array) -> Array:
-    """Converts integers to uint8 if they fit, so that tokens and labels take an eighth of the
-    space.
-    """
+def _stored_dtype(array: Array) -> np.dtype[Any]:
+    """uint8 for integers that fit, so that tokens and labels take an eighth of the space."""
     is_small = array.dtype.kind == "i" and len(array) and array.min() >= 0 and array.max() < 256
-    return array.astype(np.uint8) if is_small else array
-
-
-def _check_space(size_bytes: int) -> None:
-    """A write to a mapped file on a full disk raises nothing, but kills the process with SIGBUS."""
-    folder = tempfile.gettempdir()
-    if (free := shutil.disk_usage(folder).free) < size_bytes:
-        raise ResourceError(
-            f"temporary data needs {format_size(size_bytes)}, but {folder} has "
-            f"{format_size(free)} free: make room, or set TMPDIR to a folder on another disk"
-        )
-
-
-def _on_disk(dtype: str, shape: tuple[int, ...]) -> Array:
-    with tempfile.TemporaryFile(prefix="p2pnet-data-") as file:  # the mapping outlives it
-        return np.memmap(file, np.dtype(dtype), "w+", shape=shape)
+    return np.dtype(np.uint8) if is_small else array.dtype
 
 
 class DiskDataset:
@@ -102,8 +83,8 @@ class DiskDataset:
         self.names = Names()
         try:
             sizes = (np.dtype(dtype).itemsize * math.prod(shape) for dtype, shape in columns)
-            _check_space(samples * sum(sizes))
-            self.x, self.y = (_on_disk(dtype, (samples, *shape)) for dtype, shape in columns)
+            check_space(samples * sum(sizes))
+            self.x, self.y = (on_disk(dtype, (samples, *shape)) for dtype, shape in columns)
         except (OSError, ValueError) as error:
             raise ResourceError(f"there is no space for the training data: {error}") from None
 

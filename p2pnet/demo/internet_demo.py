@@ -13,12 +13,13 @@ from typing import Any
 
 from p2pnet.api.blocking import Client
 from p2pnet.base.keys import short
+from p2pnet.client.node_process import P2PNET
 from p2pnet.data.datasets import open_data
 from p2pnet.demo.local_demo import DemoSwarm, Reporter, digits_spec, run_demo
 from p2pnet.demo.virtual_internet import Internet, missing_requirement
 from p2pnet.errors import LocalError
 from p2pnet.node.event_bus import read_lines
-from p2pnet.testing.local_swarm import P2PNET, LocalNode
+from p2pnet.testing.local_swarm import LocalNode
 
 HOSTS = 10
 LINK_MBIT, ROUND_STEPS = (2, 10), 30  # uplink and downlink; steps per round

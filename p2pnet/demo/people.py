@@ -11,11 +11,12 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from p2pnet.client.node_process import P2PNET
 from p2pnet.demo.local_demo import Reporter
 from p2pnet.demo.virtual_internet import Internet
 from p2pnet.errors import LocalError
 from p2pnet.platforms.processes import OWN_GROUP
-from p2pnet.testing.local_swarm import P2PNET, LocalNode, LocalSwarm
+from p2pnet.testing.local_swarm import LocalNode, LocalSwarm
 
 COMMAND_TIMEOUT_S = 3600.0
 HOME_MBIT = 20

@@ -2,44 +2,30 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
-import subprocess
-import sys
 import tempfile
-import threading
 import time
-from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Self
+from typing import Any, Self
 
 from p2pnet.api.blocking import Client
+from p2pnet.client.node_process import P2PNET, NodeProcess
 from p2pnet.errors import LocalError
-from p2pnet.platforms.processes import OWN_GROUP, ask_to_stop
 
-P2PNET = (sys.executable, "-m", "p2pnet")
 READY_TIMEOUT_S = 30.0
 MEMBERS_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 5.0
 
 
-@dataclass(slots=True)
-class LocalNode:
+class LocalNode(NodeProcess):
     """One node process of a `LocalSwarm`."""
 
-    number: int
-    data_dir: Path
-    process: subprocess.Popen[str]
-    log: IO[str]
-    peer_id: str = ""
-    addrs: tuple[str, ...] = ()
-    link: str | None = None
-
-    @property
-    def alive(self) -> bool:
-        """Whether the process is running."""
-        return self.process.poll() is None
+    def __init__(self, number: int, command: list[str], directory: Path) -> None:
+        self.number = number
+        environment = {k: v for k, v in os.environ.items() if k != "P2PNET_BOOTSTRAP"}
+        with (directory / f"node{number}.log").open("a") as log:
+            super().__init__(command, directory / f"node{number}", log, environment)
 
 
 class LocalSwarm:
@@ -97,43 +83,19 @@ class LocalSwarm:
         command += ["--device", "cpu"]  # the demo's reference run in plain torch uses the CPU too
         command += ["--dedicated"]  # work even if the machine is busy or on battery
         command += ["--bootstrap", str(bootstrap)] if bootstrap is not None else []
-        self.nodes.append(self._spawn(number, command))
+        self.nodes.append(LocalNode(number, command, self.directory))
         return self.nodes[number]
 
     def restart(self, node: LocalNode, command: list[str]) -> LocalNode:
         """Replaces a stopped node by a `join` command on its data directory, without waiting."""
-        self.nodes[node.number] = self._spawn(node.number, command)
+        node.close(STOP_TIMEOUT_S)
+        self.nodes[node.number] = LocalNode(node.number, command, self.directory)
         return self.nodes[node.number]
-
-    def _spawn(self, number: int, command: list[str]) -> LocalNode:
-        data_dir = self.directory / f"node{number}"
-        log = (self.directory / f"node{number}.log").open("a")
-        environment = {k: v for k, v in os.environ.items() if k != "P2PNET_BOOTSTRAP"}
-        process = subprocess.Popen(
-            [*command, "--json", "--until-eof", "--data-dir", str(data_dir)],
-            stdin=subprocess.PIPE,  # closes however this process ends, which makes the node exit
-            stdout=subprocess.PIPE,
-            stderr=log,
-            encoding="utf-8",
-            env=environment,
-            **OWN_GROUP,  # Ctrl-C reaches only this process, which then stops the nodes
-        )
-        return LocalNode(number, data_dir, process, log)
 
     def wait_ready(self, node: LocalNode) -> None:
         """Waits for a node's first line of output; raises LocalError if it does not start."""
-        assert node.process.stdout is not None
-        watchdog = threading.Timer(READY_TIMEOUT_S, node.process.kill)
-        watchdog.start()
-        try:
-            line = node.process.stdout.readline()
-        finally:
-            watchdog.cancel()
-        if not line:
+        if not node.wait_ready(READY_TIMEOUT_S):
             raise LocalError(f"node {node.number} did not start:\n{self.log_of(node)}")
-        event = json.loads(line)
-        node.peer_id, node.addrs = event["peer_id"], tuple(event["addrs"])
-        node.link = event["link"]
 
     def log_of(self, node: LocalNode) -> str:
         """Returns the last lines of a node's log."""
@@ -158,15 +120,7 @@ class LocalSwarm:
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Stops all nodes that are still running, and kills those that take too long."""
         for node in self.nodes:
-            if node.alive:
-                ask_to_stop(node.process)
+            node.ask_to_stop()
         deadline = time.monotonic() + timeout_s
         for node in self.nodes:
-            try:
-                node.process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                node.process.kill()
-                node.process.wait()
-            for pipe in (node.process.stdin, node.process.stdout, node.log):
-                if pipe is not None:
-                    pipe.close()
+            node.close(max(0.0, deadline - time.monotonic()))

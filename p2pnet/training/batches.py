@@ -71,13 +71,14 @@ async def async_batches(
     """Yields batches from a sync or async iterable. Raises UsageError if one is not a pair."""
     if isinstance(batches, AsyncIterable):
         async for batch in batches:
-            yield _pair(batch)
+            yield as_pair(batch)
     else:
         for batch in batches:
-            yield _pair(batch)
+            yield as_pair(batch)
 
 
-def _pair(batch: Any) -> tuple[Any, Any]:
+def as_pair(batch: Any) -> tuple[Any, Any]:
+    """Returns a batch's samples and targets. Raises UsageError if it is not a pair."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         parts = f" of {len(batch)}" if isinstance(batch, tuple | list) else ""
         raise UsageError(

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
-
-import numpy as np
 
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import batches, sample_order, steps_of
@@ -15,10 +13,11 @@ from p2pnet.data.fitting import check_learnable
 from p2pnet.errors import UsageError
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
-from p2pnet.training.batches import joined
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.data.program_data import dataset_batches, length_of, read_batches
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.jobs import steps_in_epoch
+from p2pnet.training.program import PROGRAM
 
 Batches = Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]]
 Epochs = Callable[[int], Batches]
@@ -68,9 +67,9 @@ class EpochBatches:
     samples: tuple[Any, Array] | None = None
 
 
-Recognized = (
-    TrainingData | SeveralInputs | TorchDataset | BatchIterable | BatchFunction | EpochBatches
-)
+ProgramData = TorchDataset | BatchIterable | BatchFunction
+"""Data that a program's own code produces."""
+Recognized = TrainingData | SeveralInputs | ProgramData
 
 
 async def epochs_of(
@@ -89,6 +88,13 @@ async def epochs_of(
     Raises:
         UsageError: the data does not fit the network, or can be read only once.
     """
+    found, program = await _epochs_of(network, data, epochs, size, seed), PROGRAM.get()
+    return replace(found, of=lambda epoch: program.iterate(lambda: found.of(epoch)))
+
+
+async def _epochs_of(
+    network: NetworkData, data: Recognized, epochs: int, size: int | None, seed: int | None
+) -> EpochBatches:
     graph = await network.network.graph()
     number, order = size or mode_of(graph).default_batch_size, seed or 0
     match data:
@@ -102,10 +108,12 @@ async def epochs_of(
                 (x, y),
             )
         case TorchDataset(dataset):
-            count = _length(dataset)
+            count = length_of(dataset)
             smallest = batching_of(graph).smallest_batch(min(number, count or number))
             return EpochBatches(
-                lambda epoch: _batched(dataset, epoch, number, smallest, order),
+                lambda epoch: dataset_batches(
+                    dataset, number, map(int, sample_order(count, order, epoch)), smallest
+                ),
                 steps_of(count, number, smallest),
             )
         case BatchIterable() | BatchFunction() if size is not None or seed is not None:
@@ -115,11 +123,9 @@ async def epochs_of(
             )
         case BatchIterable(given):
             _check_iterable(given, epochs)
-            return EpochBatches(lambda epoch: given, _length(given))
+            return EpochBatches(lambda epoch: given, length_of(given))
         case BatchFunction(of):
             return EpochBatches(of)
-        case EpochBatches():
-            return data
 
 
 async def all_samples(
@@ -129,29 +135,29 @@ async def all_samples(
 
     `held_out`, `whole`: see `NetworkData.samples`.
     """
+    if isinstance(data, ProgramData):
+        data = await as_arrays(data, network)
+    if isinstance(data, SeveralInputs):
+        return await network.samples_by_input(data.x, data.y, held_out=held_out)
+    return await network.samples(data, held_out=held_out, whole=whole)
+
+
+async def as_arrays(
+    data: ProgramData, network: NetworkData | None, *, must_repeat: bool = False
+) -> TrainingData | SeveralInputs:
+    """Reads one epoch into arrays on disk; see `read_batches`."""
     match data:
-        case TrainingData():
-            return await network.samples(data, held_out=held_out, whole=whole)
-        case SeveralInputs(x, y):
-            return await network.samples_by_input(x, y, held_out=held_out)
-        case TorchDataset(dataset):
-            found = await asyncio.to_thread(_single_samples, dataset)
+        case TorchDataset(given):
+            pass
         case BatchIterable(given):
             _check_iterable(given, 1)
-            found = await _collected(given)
-        case BatchFunction(of) | EpochBatches(of):
-            found = await _collected(await asyncio.to_thread(of, 1))
-    if not found:
-        raise UsageError("there is no data to evaluate on")
-    xs, ys = zip(*found, strict=True)
-    return joined(np.concatenate, xs), joined(np.concatenate, ys)
-
-
-def _length(given: Any) -> int:
-    try:
-        return len(given)
-    except TypeError:  # a stream, or a DataLoader over one
-        return 0
+        case BatchFunction(of):
+            given = await PROGRAM.get().run_blocking(lambda: of(1))
+    graph = await network.network.graph() if network else None
+    x, y = await read_batches(given, graph, must_repeat=must_repeat)
+    if isinstance(x, dict):
+        return SeveralInputs(x, y)
+    return await asyncio.to_thread(TrainingData.of_arrays, x, y)
 
 
 def _check_iterable(given: Any, epochs: int) -> None:
@@ -167,42 +173,3 @@ def _check_iterable(given: Any, epochs: int) -> None:
             f"a {type(given).__name__} can be read only once, but there are {epochs} epochs: "
             "pass a function that returns the batches of an epoch, `lambda epoch: ...`, or a list"
         )
-
-
-async def _collected(given: Batches) -> list[tuple[Any, Any]]:
-    if isinstance(given, AsyncIterable):
-        return [batch async for batch in given]
-    return await asyncio.to_thread(list, given)
-
-
-def _single_samples(dataset: Any) -> list[tuple[Any, Any]]:
-    """A Dataset's samples in order, each as a batch."""
-    samples = map(dataset.__getitem__, range(len(dataset))) if _length(dataset) else iter(dataset)
-    return [_stacked([(x, y)]) for x, y in samples]
-
-
-def _batched(
-    dataset: Any, epoch: int, size: int, smallest: int, seed: int
-) -> Iterator[tuple[Any, Array]]:
-    """Batches a Dataset's samples in the same order as `p2pnet.data.datasets.batches`."""
-    is_indexable = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    order = sample_order(len(dataset), seed, epoch).tolist() if is_indexable else ()
-    samples = (dataset[place] for place in order) if is_indexable else iter(dataset)
-    waiting: list[tuple[Any, Any]] = []
-    for sample in samples:
-        if not isinstance(sample, tuple | list) or len(sample) != 2:
-            raise UsageError(
-                f"a sample of the dataset is a {type(sample).__name__}, not a pair (x, y): pass "
-                "batches of such pairs"
-            )
-        waiting.append((sample[0], sample[1]))
-        if len(waiting) == size:
-            yield _stacked(waiting)
-            waiting = []
-    if len(waiting) >= max(1, smallest):
-        yield _stacked(waiting)
-
-
-def _stacked(samples: list[tuple[Any, Any]]) -> tuple[Any, Array]:
-    xs, ys = zip(*samples, strict=True)
-    return joined(np.stack, xs), joined(np.stack, ys)

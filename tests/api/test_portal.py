@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from p2pnet import Network
-from p2pnet.api.blocking import Portal, streaming
+from p2pnet.api.blocking import streaming
+from p2pnet.api.portal import Portal
 from p2pnet.net.bridge import AsyncioThread
-from p2pnet.v1.records_pb2 import Manifest
 
 
 def test_stop_iteration_in_a_callback_is_an_error_not_a_hang() -> None:
@@ -39,17 +37,9 @@ def test_an_unfinished_stream_ends_quietly_after_its_client() -> None:
     assert ended
 
 
-@pytest.mark.parametrize(
-    ("rounds", "community", "given"), [(30, "", "corpus"), (0, "club", "facts"), (0, "", None)]
-)
-def test_blocking_train_leaves_stored_data_to_rounds_and_communities(
-    rounds: int, community: str, given: str | None
-) -> None:
+@pytest.mark.parametrize("given", ["corpus", None])
+def test_blocking_train_leaves_stored_data_to_rounds_and_communities(given: str | None) -> None:
     twin = AsyncMock()
-    twin.graph.return_value = SimpleNamespace(rounds=rounds, is_packed=True)
-    twin.info.manifest.payload = Manifest(community=community).SerializeToString()
     with AsyncioThread() as thread:
-        client = Mock(thread=thread, wait=asyncio.run)
-        Network(client, twin).train(given)
-    (data,) = twin.train.call_args.args
-    assert (data and data.stored_name) == given
+        Network(Mock(thread=thread), twin).train(given)
+    assert twin.train.call_args.args == (given,)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pnet.api.blocking import _PortalCallback
+from p2pnet.api.portal import PortalCallback
 from p2pnet.cli import training
 from p2pnet.cli.training import Progress
 from p2pnet.client.callbacks import Callback, report_step
@@ -34,7 +34,7 @@ async def test_a_commit_behind_the_current_round_does_not_move_the_bar_back() ->
 def test_blocking_client_forwards_every_event() -> None:
     """Except `on_end`, which it calls itself, as the run may have failed."""
     events = {name for name in vars(Callback) if name.startswith("on_")}
-    assert events - set(vars(_PortalCallback)) == {"on_end"}
+    assert events - set(vars(PortalCallback)) == {"on_end"}
 
 
 def test_line_reports_speed_and_time_left_without_a_terminal(

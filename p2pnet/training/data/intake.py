@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, TypeVar, cast
 
 import numpy as np
 
@@ -24,19 +24,29 @@ from p2pnet.language.data.sources import dataset_records, program_rows
 from p2pnet.language.data.table_records import TableRecords
 from p2pnet.training.batches import inputs_by_name
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.data.program_data import is_torch
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import (
     BatchFunction,
     BatchIterable,
-    EpochBatches,
+    ProgramData,
     Recognized,
     SeveralInputs,
     TorchDataset,
-    all_samples,
+    as_arrays,
 )
 
-Data = str | Path | TrainingData | tuple[Any, Any] | list[Any]
-"""Training data: one or several references as for `--data`, `(x, y)`, or a list of records."""
+Options = TypeVar("Options", bound=Mapping[str, Any])
+
+
+class TorchData(Protocol):
+    """What type checkers know of a torch Dataset."""
+
+    def __getitem__(self, index: Any, /) -> Any: ...
+
+
+Data = str | Path | TrainingData | tuple[Any, Any] | list[Any] | TorchData | Iterable[Any]
+"""Training data: references as for `--data`, `(x, y)`, a list of records, or torch's data."""
 
 
 async def recognize(
@@ -83,39 +93,52 @@ async def recognize(
         if network and len((graph := await network.network.graph()).inputs) > 1:
             return SeveralInputs(inputs_by_name(graph, x), y)
         return TrainingData.of_arrays(x, y)
-    if _is_torch_dataset(given):
+    if is_torch(given, "Dataset"):
         return TorchDataset(given)
     return BatchFunction(given) if callable(given) else BatchIterable(given)
 
 
-def whole_dataset(data: Recognized, caller: str) -> TrainingData:
-    """For methods that take no batches. Raises UsageError, which names the `caller`."""
-    match data:
-        case TrainingData():
-            return data
-        case SeveralInputs(x, y):
-            return TrainingData.of_arrays(x, y)
-    raise UsageError(
-        f"{caller} needs a file's name, a list of records or a Hugging Face dataset: for batches, "
-        "use `train`"
-    )
+async def whole_dataset(
+    data: Recognized, caller: str, network: NetworkData | None = None, *, is_stored: bool = True
+) -> TrainingData:
+    """For methods that take no ready-made batches. Raises UsageError, which names the `caller`.
+
+    `is_stored`: peers will store it for training; see `must_repeat` of `read_batches`.
+    """
+    is_loader = isinstance(data, BatchIterable) and is_torch(data.batches, "DataLoader")
+    if isinstance(data, BatchFunction | BatchIterable) and not is_loader:
+        raise UsageError(
+            f"{caller} needs a file's name, a list of records, samples and targets (x, y), or a "
+            "Dataset of torch or Hugging Face: for batches, use `train`"
+        )
+    return await _one_input(data, network, must_repeat=is_stored)
 
 
 async def job_data(
     network: NetworkData, data: Recognized, *, held_out: bool = False
 ) -> TrainingData:
-    """Like `whole_dataset`, but collects batches, so that peers can store them."""
-    match data:
-        case TrainingData():
-            return data
-        case SeveralInputs(x, y) | EpochBatches(samples=(x, y)):
-            return TrainingData.of_arrays(x, y)
-        case BatchFunction() | EpochBatches() if not held_out:
-            raise UsageError(
-                f"{network.network.name} is trained by a job, for which peers store the data: "
-                "pass all samples and targets, (x, y), and no function"
-            )
-    return TrainingData.of_arrays(*await all_samples(network, data, held_out=held_out))
+    """Like `whole_dataset`, but also collects batches, so that peers can store them."""
+    if isinstance(data, BatchFunction) and not held_out:
+        raise UsageError(
+            f"{network.network.name} is trained by a job, for which peers store the data: "
+            "pass all samples and targets, (x, y), or a Dataset, and no function"
+        )
+    return await _one_input(data, network, must_repeat=not held_out)
+
+
+def with_batch_size(options: Options, given: object) -> Options:
+    """Makes a DataLoader's batch size the default of a job, whose peers cut the batches."""
+    if is_torch(given, "DataLoader") and options.get("batch_size") is None:
+        return cast("Options", {**options, "batch_size": cast("Any", given).batch_size})
+    return options
+
+
+async def _one_input(
+    data: Recognized, network: NetworkData | None, *, must_repeat: bool
+) -> TrainingData:
+    if isinstance(data, ProgramData):
+        data = await as_arrays(data, network, must_repeat=must_repeat)
+    return data if isinstance(data, TrainingData) else TrainingData.of_arrays(data.x, data.y)
 
 
 def _references(given: object) -> list[str]:
@@ -153,13 +176,6 @@ def _is_samples_and_targets(given: Any) -> bool:
         return is_pair(value) and not np.isscalar(value[1])
 
     return is_pair(given) and not all(map(is_batch, given))
-
-
-def _is_torch_dataset(given: object) -> bool:
-    return any(
-        kind.__module__.startswith("torch.utils.data") and kind.__name__ == "Dataset"
-        for kind in type(given).__mro__
-    )
 
 
 async def _table(rows: Any, choice: Selection, max_length: int | None) -> TrainingData:

@@ -46,9 +46,9 @@ async def test_each_form_has_its_type_and_is_recognized_only_once(form: str) -> 
 
 async def test_a_path_is_a_reference(tmp_path: Path) -> None:
     (path := tmp_path / "t.csv").write_text("a,b,price\n1,2,3\n")
-    data = whole_dataset(await recognize(path, columns="b", label="price"), "test")
+    data = await whole_dataset(await recognize(path, columns="b", label="price"), "test")
     assert data.names.columns == ("b",)
-    mixture = whole_dataset(await recognize([path, path], label="price"), "test")
+    mixture = await whole_dataset(await recognize([path, path], label="price"), "test")
     assert [part.names.columns for part, _ in mixture.parts] == [("a", "b")] * 2
 
 
@@ -59,4 +59,4 @@ async def test_only_tables_have_columns() -> None:
 
 async def test_batches_are_no_whole_dataset() -> None:
     with pytest.raises(UsageError, match=r"fine_tune needs a file's name, .* use `train`"):
-        whole_dataset(await recognize([(X, Y)]), "fine_tune")
+        await whole_dataset(await recognize([(X, Y)]), "fine_tune")
