@@ -17,6 +17,7 @@ from p2pnet.api.watch import Change, Snapshot, watch
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.waits import working
 from p2pnet.client import datasets, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import with_timeout
@@ -27,7 +28,6 @@ from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.session import Session
 from p2pnet.community.dataset_withdrawal import drop, withdraw
 from p2pnet.errors import LocalError, UsageError
-from p2pnet.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.graph.colocation import is_same, regrouped
 from p2pnet.graph.settings import OFF, check_id
 from p2pnet.graph.swarm_defaults import spec_defaults
@@ -251,6 +251,7 @@ class AsyncClient(Governance, ModelImporter):
             name: defaults to the spec's name, or to the module's class name in lower case.
             loss: a type name, a mapping with `type` and torch's settings, or a torch loss.
             optimizer: in the same forms as `loss`; by default Adam with a learning rate of 0.001.
+                A torch optimizer keeps its parameters, groups and state.
             input_shape: the shape of one sample, if the first layer does not imply it. For several
                 inputs, a mapping by the forward's argument names.
             seed: the network's random seed, as in a spec.
@@ -272,7 +273,8 @@ class AsyncClient(Governance, ModelImporter):
         verified; its trusted nodes orchestrate. Arguments that contradict this are refused.
 
         Raises:
-            SpecError: the network is invalid. The message says where.
+            SpecError: the network is invalid, or would train differently from the module. The
+                message says where.
             UsageError: the name is taken, or the swarm is too small for the network.
         """
         from p2pnet.graph.spec import load_spec, with_access
@@ -296,20 +298,22 @@ class AsyncClient(Governance, ModelImporter):
             spec: str | Path | Mapping[str, Any] = Path(model) if isinstance(model, str) else model
             graph = load_spec(spec, overrides=overrides)
         else:
-            from p2pnet.from_torch import models
+            from p2pnet.from_torch.conversion import convert
 
-            spec = models.spec_of(
-                model,
-                name=name or type(model).__name__.lower(),
-                loss=described_loss(loss),
-                optimizer=described_optimizer(optimizer or "Adam"),
-                input_shape=input_shape,
-                seed=seed,
-                cut_every=cut_every,
-                **settings,
-            )
+            with working("converting the module, and checking the result against it"):
+                spec, states = await asyncio.to_thread(
+                    convert,
+                    model,
+                    name=name or type(model).__name__.lower(),
+                    loss=loss,
+                    optimizer=optimizer or "Adam",
+                    overrides=overrides,
+                    input_shape=input_shape,
+                    seed=seed,
+                    cut_every=cut_every,
+                    **settings,
+                )
             graph = load_spec(spec, overrides=overrides)
-            states = models.states_of(model, graph)
 
         name = graph.name if name is None else name
         check_id("name", name)

@@ -38,10 +38,10 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 
 # The batch sizes of the steps, none of which the converter has seen; fewer for a large model.
-SIZES, LARGE_SIZES = (4, 9, 4), (2, 3)
+STEP_SIZES, LARGE_STEP_SIZES = (4, 9, 4), (2, 3)
 FLOPS_MAX, BYTES_MAX = 5 * 10**10, 1 << 30  # of all steps; of a step's activations
 ATTEMPTS = 3
-TOLERANCE = 1e-4  # relative to a tensor's norm
+DIFFERENCE_MAX = 1e-4  # relative to a tensor's norm
 NOISE_FACTOR, NOISE_RUNS = 10, 2
 _ROUNDING = 2.0**-22
 
@@ -98,8 +98,10 @@ def _plain(graph: CompiledGraph) -> CompiledGraph:
 def _sizes(graph: CompiledGraph) -> Sequence[int]:
     flops = sum(node.flops_forward + node.flops_backward for node in graph.nodes)
     activation_bytes = sum(node.activation_bytes for node in graph.nodes)
-    is_small = sum(SIZES) * flops <= FLOPS_MAX and max(SIZES) * activation_bytes <= BYTES_MAX
-    return SIZES if is_small else LARGE_SIZES
+    is_small = (
+        sum(STEP_SIZES) * flops <= FLOPS_MAX and max(STEP_SIZES) * activation_bytes <= BYTES_MAX
+    )
+    return STEP_SIZES if is_small else LARGE_STEP_SIZES
 
 
 def _check_memory(graph: CompiledGraph, size: int) -> None:
@@ -221,7 +223,9 @@ class _Comparison:
         try:
             with SameNoise(seed):
                 if trains:
-                    found = self._network.train(batch, may_split=len(batch[TARGET]) == max(SIZES))
+                    found = self._network.train(
+                        batch, may_split=len(batch[TARGET]) == max(STEP_SIZES)
+                    )
                 else:
                     found = self._network.infer(batch)
         except MalformedError as error:
@@ -234,7 +238,7 @@ class _Comparison:
         differing = {}
         for what, ours, pick, floor in self._tensors(found, wanted):
             theirs = pick(wanted)
-            distance, allowed = _distance(ours, theirs), floor + TOLERANCE * _norm(theirs)
+            distance, allowed = _distance(ours, theirs), floor + DIFFERENCE_MAX * _norm(theirs)
             if distance > allowed:
                 noise = (_distance(pick(r), theirs) if r else math.inf for r in perturbed())
                 if distance > allowed + NOISE_FACTOR * max(noise):
@@ -276,7 +280,7 @@ class _Comparison:
         for name, theirs in self._reference.updated(gradients).items():
             update = theirs - sample(before[name])
             distance = _distance(sample(after.get(name, before[name])), theirs)
-            if distance > TOLERANCE * _norm(update) + _ROUNDING * _norm(theirs):
+            if distance > DIFFERENCE_MAX * _norm(update) + _ROUNDING * _norm(theirs):
                 return f"the update of {name} differs {_share(distance, update)}"
         return ""
 
@@ -287,7 +291,10 @@ def _first_layer(found: Results, wanted: Results) -> str:
         if name in found.layers and found.layers[name][0][1:] == shape[1:]:
             ours = found.layers[name][1][: len(theirs)]  # of a micro-batch, it has fewer values
             theirs = theirs[: len(ours)]
-            if (distance := _distance(ours, theirs)) > NOISE_FACTOR * TOLERANCE * _norm(theirs):
+            distance = _distance(ours, theirs)
+            if distance > NOISE_FACTOR * DIFFERENCE_MAX * _norm(
+                theirs
+            ):
                 return f"the first layer whose output differs is {name}, {_share(distance, theirs)}"
     return ""
 

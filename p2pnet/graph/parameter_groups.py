@@ -9,7 +9,7 @@ from p2pnet.graph.catalogue.config import Config, fill
 from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer, nearest
 from p2pnet.graph.compiled import CompiledGraph, Optimizer, ParameterGroup, per_graph
 
-GROUPS_MAX = 1024
+PARAMETER_GROUPS_MAX = 1024
 
 
 def compile_optimizer(
@@ -24,8 +24,8 @@ def compile_optimizer(
             raise SpecError(f"{where}: {conflict}")
         return found
 
-    if len(groups) > GROUPS_MAX:
-        raise SpecError(f"an optimizer has at most {GROUPS_MAX} groups, not {len(groups)}")
+    if len(groups) > PARAMETER_GROUPS_MAX:
+        raise SpecError(f"an optimizer has at most {PARAMETER_GROUPS_MAX} groups: merge some")
     usual = filled("optimizer", config)
     compiled = []
     for number, group in enumerate(groups, 1):

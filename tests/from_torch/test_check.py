@@ -5,15 +5,19 @@ from __future__ import annotations
 import copy
 import random
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from memory_client import InMemory
+from memory_swarm import MemorySwarm
 from scale import SCALE
 from torch import Tensor, nn
 
+from p2pnet.client import submission
 from p2pnet.errors import ResourceError, SpecError
 from p2pnet.from_torch import check, conversion
 from p2pnet.from_torch.models import spec_of
@@ -217,3 +221,13 @@ def test_large_model_gets_fewer_samples_and_needs_memory(monkeypatch: pytest.Mon
     monkeypatch.setattr(check, "free_memory_bytes", lambda: 1000)
     with pytest.raises(ResourceError, match="of memory, but"):
         convert(layers())
+
+
+@pytest.mark.runs_on("virtual asyncio")
+async def test_submit_refuses_before_uploading(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(submission, "submit", lambda *_: pytest.fail("it was uploaded"))
+    async with MemorySwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
+        with pytest.raises(SpecError, match="gradient hook"):
+            await client.submit(Around(hooked))

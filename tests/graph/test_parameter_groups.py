@@ -10,7 +10,7 @@ from frozen_specs import spec
 from p2pnet.errors import MalformedError, SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed, from_json
-from p2pnet.graph.parameter_groups import GROUPS_MAX
+from p2pnet.graph.parameter_groups import PARAMETER_GROUPS_MAX
 from p2pnet.graph.spec import load_spec
 
 
@@ -46,7 +46,7 @@ def test_memory_counts_a_groups_momentum() -> None:
         ([{"params": ["a.bias"], "betas": [0.9, 0.9]}], "unknown config key 'betas'"),
         ([{"params": ["a.bias"], "nesterov": True}], "group 1: nesterov=true needs a momentum"),
         ([{"params": ["a.bias"], "trainable": False, "lr": 1}], "frozen, so it takes no settings"),
-        ([{"params": ["a.bias"]}] * (GROUPS_MAX + 1), "at most 1024 groups"),
+        ([{"params": ["a.bias"]}] * (PARAMETER_GROUPS_MAX + 1), "at most 1024 groups"),
     ],
 )
 def test_invalid_groups_are_refused(groups: list[Any], message: str) -> None:
