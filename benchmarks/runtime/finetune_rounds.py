@@ -90,7 +90,8 @@ class _Commands:
         lengths = (least + (most - least) * (2 * at + 1) // (2 * samples) for at in range(samples))
         texts = ("".join(rng.choices(string.ascii_letters, k=length)) for length in lengths)
         path = self._directory / f"{name}.jsonl"
-        path.write_text("".join(json.dumps({"prompt": "?", "completion": t}) + "\n" for t in texts))
+        rows = ({"prompt": "?", "completion": text, "chat_template": False} for text in texts)
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
         return path
 
     def train(self, swarm: HomeSwarm, adapter: str, data: Path, batch: int, size: _Size) -> float:

@@ -144,6 +144,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         rows: Iterable[Any],
         *,
         columns: str | Sequence[str] = (),
+        label: str = "",
         reply_length: int = ROW_REPLY_TOKENS,
     ) -> AsyncGenerator[Reply, None]:
         """Yields the greedy reply to each row, in order: {"text", "probability", "problem"}.
@@ -153,6 +154,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         Args:
             rows: texts, dicts, a DataFrame or a Hugging Face dataset.
             columns: the inputs; by default those that the model was trained on.
+            label: the reply's column, which chooses among a model's tasks if the inputs do not.
             reply_length: the most tokens in a reply that is not a label.
 
         Raises:
@@ -161,8 +163,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
         """
         model = await self._task_model(reply_length)
         wanted = [columns] if isinstance(columns, str) else columns
-        questions = questions_in(rows, wanted, model.names)
-        async with aclosing(model.replies(questions, reply_length)) as replies:
+        questions, table = questions_in(rows, wanted, label, model.names)
+        async with aclosing(model.replies(questions, reply_length, table.classes)) as replies:
             async for reply in replies:
                 yield reply
 
@@ -172,6 +174,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         output: str | Path,
         *,
         columns: str | Sequence[str] = (),
+        label: str = "",
         reply_length: int = ROW_REPLY_TOKENS,
         progress: Callable[[int, int], object] = lambda done, total: None,
     ) -> InferredTable:
@@ -191,7 +194,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         """
         from p2pnet.training.tasks.table_inference import infer_table
 
-        ref = with_choice(str(source), columns=[columns] if isinstance(columns, str) else columns)
+        ref = with_choice(str(source), label, [columns] if isinstance(columns, str) else columns)
         model, network_id = await self._task_model(reply_length), self.info.network_id
         return await infer_table(model, network_id, ref, Path(output), reply_length, progress)
 

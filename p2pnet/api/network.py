@@ -14,6 +14,7 @@ from p2pnet.client.log_reading import history_of
 from p2pnet.client.network_handle import Connected, NetworkHandle
 from p2pnet.client.networks import NetworkInfo, check_owner
 from p2pnet.community.releases import release_pruning
+from p2pnet.data.learned_tables import all_labels
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -79,7 +80,7 @@ class NetworkBase:
 
         They are the labels of the first data that it was trained on, or () if those were numbers.
         """
-        return (await self._data.names()).classes
+        return all_labels(await self._data.names())
 
     async def samples(
         self, data: Data, *, held_out: bool = False, lazy: bool = False

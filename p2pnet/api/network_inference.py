@@ -16,6 +16,7 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.serving import SERVING_PEERS_MAX, Serving, serve
 from p2pnet.client.release_checks import check_hosted
 from p2pnet.data.labels import Names
+from p2pnet.data.learned_tables import all_labels, tables_of
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.packed import scores_whole_samples
@@ -175,6 +176,8 @@ class NetworkInference(NetworkBase):
         graph = await self.graph()
         x, y = await self._held_out(data, terms)
         names = await self._data.names()
+        if names.others and isinstance(data, TrainingData):
+            names = tables_of(names, await data.table_names(self._network.session))
         figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion", "replies"))
         if terms.reference_log_odds:
             score = await validate(self._network.session, terms, router, x, y, step, losses)
@@ -196,7 +199,7 @@ class NetworkInference(NetworkBase):
         if (release := self.info.release) is not None:
             score.step = release.step  # the release's own network is always at step 0
         more = {"samples": len(y), "answers": int(score.answers), **figures}
-        return score_json(score, graph) | more | {"classes": list(names.classes)}
+        return score_json(score, graph) | more | {"classes": list(all_labels(names))}
 
     async def _score_whole_replies(
         self,

@@ -74,6 +74,15 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
 
 
+def caseless(text: str) -> str:
+    """What is equal for a text in any case and normal form.
+
+    A capital I is also that of Turkish's dotless i, so an i's dot cannot count.
+    """
+    folded = unicodedata.normalize("NFC", text.casefold())
+    return folded.replace("i\u0307", "i").replace("\u0131", "i")
+
+
 def unwrapped(pasted: str) -> str:
     """A link, address or id without what mail and chat programs add to it.
 

@@ -50,8 +50,8 @@ _DATA_HELP = (
 
 max_length_option = click.option(
     "--max-length", type=Integer(1), metavar="TOKENS",
-    help="The most tokens in a language model's sample. Default: the network's; for an imported "
-    "model its context, up to 2,048.",
+    help="The most tokens in a language model's sample. Default: the network's; for a new "
+    "adapter 2,048, or what its data needs. If it is given, longer rows are shortened or skipped.",
 )  # fmt: skip
 
 

@@ -17,6 +17,7 @@ from p2pnet.client.networks import access_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.labels import Names, numbering
+from p2pnet.data.learned_tables import after_training
 from p2pnet.errors import P2PNetError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.access import TRAIN, Access
@@ -92,10 +93,9 @@ async def settle(
 async def remember_table(
     session: Session, network: NetworkInfo, key: KeyPair, known: Names, table: Names
 ) -> None:
-    """Stores a language model's latest columns. It keeps the labels that it has been trained on."""
-    is_same_task = known.classes and table.classes and known.reply.lower() == table.reply.lower()
-    if is_same_task and (await session.status(network)).step:
-        table = table._replace(classes=tuple(sorted({*known.classes, *table.classes})))
+    """Stores a language model's latest tables. It keeps those that it has been trained on."""
+    if known.reply and (await session.status(network)).step:
+        table = after_training(known, table)
     if table != known:
         try:
             await keep(session, network.network_id, key, table)

@@ -24,6 +24,7 @@ from p2pnet.data import hub, images
 from p2pnet.data.arrays import ARRAY_SUFFIXES, BY_ROWS, Array, Samples, read_samples
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
+from p2pnet.data.label_spellings import distinct_labels
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
 from p2pnet.data.record_files import JSON_SUFFIXES, plain_suffix
 from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference, rows_of
@@ -111,7 +112,7 @@ def _read_files(pattern: str, files: list[str], choice: Selection) -> Samples:
         counted(sum(len(part.x) for part in parts), "sample"),
     )  # fmt: skip
     first = parts[0]
-    classes = tuple(sorted({name for part in parts for name in part.names.classes}))
+    classes = distinct_labels(name for part in parts for name in part.names.classes)
     xs, ys = [], []
     for file, (x, y, names) in zip(files, parts, strict=True):
         _check_alike(files[0], first, file, Samples(x, y, names))

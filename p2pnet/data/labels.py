@@ -11,14 +11,16 @@ import math
 import re
 import unicodedata
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from p2pnet.base.text import listed, printable
 from p2pnet.data.columns import Array
+from p2pnet.data.label_spellings import Spellings, distinct_labels
 from p2pnet.errors import UsageError
 
+TABLES_MAX = 64  # that a language model remembers
 _SHOWN = 10
 # What spreadsheets, databases and pandas write where a value is missing.
 _MISSING = ("", "na", "n/a", "#n/a", "nan", "null", "none", "<na>", "-", "?")
@@ -36,27 +38,52 @@ class Names(NamedTuple):
 
     A language model that was trained on a table also has the name of its `reply` column. Its
     `classes` are then all replies, if they are a closed set. `is_task`: it has learned only labels,
-    numbers or fields, and no longer chats.
+    numbers or fields, and no longer chats. Further tables are in `others`; see `learned_tables`.
     """
 
     classes: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
     reply: str = ""
     is_task: bool = False
+    others: tuple[Names, ...] = ()
+
+    @property
+    def tables(self) -> tuple[Names, ...]:
+        """Each table of a language model, by itself."""
+        return (self._replace(others=()), *self.others) if self.reply else ()
+
+    def to_json(self) -> dict[str, Any]:
+        """The stored form. It lacks what does not apply, since equal data must keep its bytes."""
+        found: dict[str, Any] = {"classes": self.classes, "columns": self.columns}
+        if self.reply:
+            found |= {"reply": self.reply, "is_task": self.is_task}
+        if self.others:
+            found["others"] = [table.to_json() for table in self.others]
+        return found
 
 
 NAMELESS = Names()
 
 
-def joined_tables(tables: Sequence[Names]) -> Names:
-    """What a language model remembers of several datasets: the first task's columns, if any."""
-    tasks = [each for each in tables if each.is_task or each.classes]
-    first = next((each for each in (*tasks, *tables) if each.reply), NAMELESS)
-    classes = sorted({label for each in tasks for label in each.classes})
-    return first._replace(
-        classes=tuple(classes) if all(each.classes for each in tasks) else (),
-        is_task=all(each.is_task for each in tables),
-    )
+def names_from_json(stored: Any) -> Names:
+    """Reads `Names.to_json`. Raises ValueError if it is malformed."""
+    first, others = _table_from_json(stored), stored.get("others", [])
+    if not isinstance(others, list) or len(others) >= TABLES_MAX:
+        raise ValueError(f"it needs a list of up to {TABLES_MAX} tables")
+    return first._replace(others=tuple(map(_table_from_json, others)))
+
+
+def _table_from_json(stored: Any) -> Names:
+    found: list[Any] = [
+        stored.get(key, []) if isinstance(stored, dict) else None for key in ("classes", "columns")
+    ]
+    for names in found:
+        if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+            raise ValueError("its labels have no names")
+    classes, columns = map(tuple, found)
+    reply, is_task = str(stored.get("reply", "")), stored.get("is_task") is True
+    # 0.6.0 stored a table's labels even for a model that chats.
+    return Names(classes if is_task or not reply else (), columns, reply, is_task)
 
 
 def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
@@ -85,9 +112,8 @@ def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
             f"the label {words[0]!r} is a number with a unit: remove the unit, or, if it "
             "names a class, begin it with a letter"
         )
-    order = {name: number for number, name in enumerate(names)}
-    table = np.array([order[label] for label in texts], np.int64)
-    return table[places].reshape(text.shape), tuple(names)
+    classes = distinct_labels(texts[at] for at in places.reshape(-1).tolist())
+    return remap_labels(places, texts, classes, "").reshape(text.shape), classes
 
 
 def normalize_name(text: str) -> str:
@@ -116,7 +142,8 @@ def remap_labels(y: Array, names: Sequence[str], known: Sequence[str], whose: st
     Raises:
         UsageError: a label is not in `known`; the message names it.
     """
-    place = {name: number for number, name in enumerate(known)}
+    place, spellings = {name: number for number, name in enumerate(known)}, Spellings(known)
+    names = [spellings.label_of(name) or name for name in names]
     used = np.unique(y)
     unknown = [names[number] for number in used.tolist() if names[number] not in place]
     if unknown:

@@ -6,7 +6,8 @@
 
 After `#` come the label column, the feature or text columns, a workbook's sheet, the file's
 SHA-256, and a dataset's config and split. `task=yes` or `task=no` says whether a language model
-learns a table as a task, and `header=no` that its first row is data.
+learns a table as a task, and `header=no` that its first row is data. `chat_template=no` has a model
+read `prompt` and `completion` as they are.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from p2pnet.v1.records_pb2 import Source
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
-_KEYS = "sha256|label|columns|sheet|header|config|split|task"
+_KEYS = "sha256|label|columns|sheet|header|chat_template|config|split|task"
 _WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
 # A reference: "text:", a place, and a selection.
 _SOURCE = re.compile(
@@ -49,6 +50,7 @@ class Reference:
     """A parsed data reference. `rows` is None for all samples, and `sha256` is "" for any file.
 
     Attributes:
+        is_raw: it has `chat_template=no`.
         files: if `with_files` has found a dataset's split, its local files, by their names in
             messages. `place` then only names it.
         is_download: these files are copies, whose times mean nothing.
@@ -60,6 +62,7 @@ class Reference:
     choice: Selection = ALL_COLUMNS
     config: str = ""
     split: str = ""
+    is_raw: bool = False
     files: Mapping[str, Path] = field(default_factory=dict)
     is_download: bool = False
 
@@ -72,7 +75,7 @@ def parse_reference(ref: str) -> Reference:
         return Reference(ref, rows)
     wanted = dict(part.split("=", 1) for part in re.split("[#&]", match[2]) if part)
     columns = tuple(unquote(name) for name in wanted.get("columns", "").split(",") if name)
-    for key in ("task", "header"):
+    for key in ("task", "header", "chat_template"):
         if wanted.get(key) not in (None, "yes", "no"):
             raise UsageError(f"{public_source(ref)}: write {key}=yes or {key}=no")
     is_task = wanted["task"] == "yes" if "task" in wanted else None
@@ -81,7 +84,12 @@ def parse_reference(ref: str) -> Reference:
         unquote(wanted.get(key, "")) for key in ("label", "sheet", "config", "split")
     )
     choice = Selection(label, columns, is_task=is_task, sheet=sheet, has_names=has_names)
-    return Reference(match[1], rows, wanted.get("sha256", ""), choice, config, split)
+    if (is_raw := wanted.get("chat_template") == "no") and choice != ALL_COLUMNS:
+        raise UsageError(
+            f"{public_source(ref)}: chat_template=no is for the columns prompt and completion: "
+            "give them these names, and choose no others"
+        )
+    return Reference(match[1], rows, wanted.get("sha256", ""), choice, config, split, is_raw)
 
 
 def with_choice(

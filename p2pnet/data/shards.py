@@ -15,7 +15,7 @@ from p2pnet.base.tasks import all_of, for_each
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.disk_arrays import check_space, on_disk
-from p2pnet.data.labels import NAMELESS, Names
+from p2pnet.data.labels import NAMELESS, Names, names_from_json
 from p2pnet.data.token_samples import TokenSamples, TokenWriter
 from p2pnet.errors import ForgedError, ResourceError, UsageError
 from p2pnet.v1 import records_pb2
@@ -46,7 +46,7 @@ def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> 
     dtypes = {"x": _stored_dtype(x), "y": _stored_dtype(y)}
     # One metadata key: safetensors writes several in random order, and equal data needs equal
     # bytes.
-    about = None if names == NAMELESS else {"names": _names_json(names)}
+    about = None if names == NAMELESS else {"names": json.dumps(names.to_json())}
     if about and len(about["names"]) > NAMES_BYTES_MAX:
         raise UsageError(
             f"the labels are {len(names.classes)} different texts: is that the right column?"
@@ -54,13 +54,6 @@ def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> 
     for start in range(0, len(x), samples):
         part = {"x": x[start : start + samples], "y": y[start : start + samples]}
         yield save({name: np.ascontiguousarray(part[name], dtypes[name]) for name in part}, about)
-
-
-def _names_json(names: Names) -> str:
-    """Without a reply column, these are the bytes that earlier releases write."""
-    if names.reply:
-        return json.dumps(names._asdict())
-    return json.dumps({"classes": names.classes, "columns": names.columns})
 
 
 def _stored_dtype(array: Array) -> np.dtype[Any]:
@@ -99,7 +92,7 @@ class DiskDataset:
                 if found[name].shape != (samples, *array.shape[1:]):
                     raise ValueError(f"{name} has the shape {found[name].shape}")
                 array[start : start + samples] = found[name]
-            self.names = _names_in(part)
+            self.names = names_from_json(json.loads(parse_header(part).metadata.get("names", "{}")))
         except (SafetensorError, KeyError, ValueError) as error:
             raise ForgedError(
                 f"a shard does not match its dataset's description: {error}"
@@ -153,16 +146,3 @@ async def _assemble_tokens(
     if len(shards) == len(about.shards):
         found = token_shards.in_original_order(found, len(shards))
     return Samples(found.x, found.y)
-
-
-def _names_in(part: bytes) -> Names:
-    """Reads the names in a shard's metadata. Raises ValueError if they are malformed."""
-    about = json.loads(parse_header(part).metadata.get("names", "{}"))
-    found: list[Any] = [
-        about.get(key, []) if isinstance(about, dict) else None for key in ("classes", "columns")
-    ]
-    for names in found:
-        if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
-            raise ValueError("its labels have no names")
-    classes, columns = map(tuple, found)
-    return Names(classes, columns, str(about.get("reply", "")), about.get("is_task") is True)

@@ -99,6 +99,8 @@ async def _epochs_of(
     number, order = size or mode_of(graph).default_batch_size, seed or 0
     match data:
         case TrainingData() | SeveralInputs():
+            if isinstance(data, TrainingData):
+                data.require_all_rows()
             x, y = await all_samples(network, data, held_out=False)
             check_learnable(y)
             smallest = batching_of(graph).smallest_batch(min(number, len(y)))

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any, Self
 
+from p2pnet.base.text import listed
 from p2pnet.client import auto_settings
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.provenance import withdrawn_provenance
@@ -30,11 +31,10 @@ from p2pnet.graph.adapters import (
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.packable import usual_max_length
 from p2pnet.graph.settings import OFF, PLANNED
 from p2pnet.graph.training_mode import mode_of
+from p2pnet.language.data.report import PLACES_SHOWN
 from p2pnet.log.frozen import frozen_states
-from p2pnet.log.jobs import DPO
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.jobs import terms_of
 from p2pnet.training.small_jobs import (
@@ -152,8 +152,9 @@ async def resolve(
         is_planned = from_json((await session.status(known)).graph).plans_steps
         is_open = settings.rounds is None and not (await session.policy()).community_id
         return replace(settings, rounds=PLANNED) if is_planned and is_open else settings
-    if terms.objective.kind == DPO and settings.max_length is None:
-        settings = replace(settings, max_length=await _room_for_pairs(session, model.graph, data))
+    if settings.max_length is None:
+        data.read_for(terms.objective)
+        settings = await _with_room_for_rows(session, model, settings, data)
     if terms.HasField("objective") or terms.HasField("rehearsal"):
         is_preset = (await session.policy()).community_id
         if settings.rounds is None and not is_preset:
@@ -174,24 +175,35 @@ async def _with_task_lr(
     return replace(given, lr=TASK_LR_FACTOR * usual_lr(graph)) if can_rehearse(graph) else given
 
 
-async def _room_for_pairs(session: Session, base: CompiledGraph, data: TrainingData) -> int | None:
-    """A higher `max_length`, if preference pairs need it."""
-    from p2pnet.training.data.preview import preview
+async def _with_room_for_rows(
+    session: Session, model: BaseModel, given: Adaptation, data: TrainingData
+) -> Adaptation:
+    """Raises `max_length` if the records need that, or UsageError if it is not possible."""
+    from p2pnet.training.data.sample_lengths import length_for
 
-    if base.is_packed:
-        return None
-    for part, _ in data.parts:
-        try:
-            found = await preview(session, base, part.given_ref, None, 0, (), None, DPO)
-        except UsageError:  # it is in memory or tokenized, or training will report the error
-            continue
-        if found["lengths"]["max"] > usual_max_length(base):
-            logger.warning(
-                "both answers of a pair share one sample, so the adapter gets a --max-length of "
-                "%d: a lower one needs less memory, but skips long pairs", found["max_length"],
-            )  # fmt: skip
-            return int(found["max_length"])
-    return None
+    graph = with_adapters(model.graph, given)
+    if not (graph.is_packed and graph.tokenizer):
+        return given
+    usual, needed = graph.max_length, await length_for(session, graph, data)
+    advice = f"Shorten such rows, or do without them by --max-length {usual}"
+    if needed.unfit:
+        raise UsageError(f"{needed.unfit[0]}, which is all that the model can read. {advice}")
+    if needed.tokens == usual:
+        return given
+
+    async def fits(length: int) -> bool:
+        rounds = PLANNED if given.rounds is None else given.rounds
+        settings = replace(given, rounds=rounds, max_length=length)
+        return "error" not in await model.plan(session, settings, 1)
+
+    rows = listed(needed.rows, PLACES_SHOWN, "; ")
+    if not await fits(needed.tokens) and await fits(usual):
+        raise UsageError(
+            f"no machine has the memory to train samples of {needed.tokens:,} tokens, and these "
+            f"have over {usual:,}: {rows}. {advice}"
+        )
+    logger.warning("%s gets a --max-length of %d, to fit %s", graph.name, needed.tokens, rows)
+    return replace(given, max_length=needed.tokens)
 
 
 async def _with_rounds_for_recipe(

@@ -44,7 +44,10 @@ def rows_for(options, count, rng):
 
     keys = {None: ["completion"], "dpo": ["chosen", "rejected"], "grpo": ["answer"]}
     wanted = keys[options.get("objective")]
-    return [{"prompt": f"{n}?"} | {key: key[0] + reply() for key in wanted} for n in range(count)]
+    raw = {} if wanted == ["answer"] else {"chat_template": False}
+    return [
+        {"prompt": f"{n}?", **raw} | {key: key[0] + reply() for key in wanted} for n in range(count)
+    ]
 
 
 async def start_digest_in(swarm, path):

@@ -176,10 +176,17 @@ def test_lossy_conversions_are_refused(
 
 
 def test_names_are_normalized(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    names = ["Ro\u0308ssli", "Rössli", " Rote\u00a0 Tulpe", "Rote\nTulpe", "rote tulpe"]
-    np.savez(tmp_path / "t.npz", x=X[:5], y=names)
-    assert open_data(str(tmp_path / "t.npz"))[1].tolist() == [1, 1, 0, 0, 2]
-    assert "'Rote Tulpe' and 'rote tulpe' are counted as separate classes" in caplog.messages[0]
+    names = [
+        "Ro\u0308ssli",
+        "Rössli",
+        " Rote\u00a0 Tulpe",
+        "Rote\nTulpe",
+        "rote tulpe",
+        "rote-tulpe",
+    ]
+    np.savez(tmp_path / "t.npz", x=X[:6], y=names)
+    assert open_data(str(tmp_path / "t.npz"))[1].tolist() == [1, 1, 0, 0, 0, 2]
+    assert "'Rote Tulpe' and 'rote-tulpe' are counted as separate classes" in caplog.messages[0]
 
 
 def test_inference_data_needs_no_labels(tmp_path: Path) -> None:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Mapping, Sequence
+from shlex import quote
 from typing import Any, NamedTuple
 
 from p2pnet.base.command_advice import UnclearColumnsError
 from p2pnet.base.text import listed
-from p2pnet.data.column_selection import LABELS, Selection
+from p2pnet.data.column_selection import LABELS, Selection, columns_flag
 from p2pnet.data.labels import NAMELESS, Names, normalize_name
+from p2pnet.data.learned_tables import TableKey, table_key
 from p2pnet.data.references import with_choice
 from p2pnet.data.table_rows import cell_text, column_key
 from p2pnet.errors import UsageError
@@ -21,8 +24,9 @@ Cells = Mapping[str, Any]
 
 PROGRAM_DATA = "the data"  # the name of rows that are in no file
 _COLUMNS_SHOWN = 20
+_NEARLY_ALL = 0.8
 REPLY_NAMES = (*ANSWER_KEYS, *LABELS, "reply", "category", "intent")
-_ID_NAME = re.compile(r"(.*[\W_])?(id|idx|index|nr|no)|unnamed: \d+|__index_level_\d+__")
+_ID_NAME = re.compile(r"(.*[\W_])?(id|uuid|idx|index|nr|no)|unnamed: \d+|__index_level_\d+__")
 _ADDRESS_OR_DATE = re.compile(r"[^@\s]+@[^@\s]+|\d{1,4}[-./]\d\d?[-./]\d{1,4}([ T]\d\d?:\d.*)?")
 
 
@@ -59,9 +63,9 @@ class Columns(NamedTuple):
         return [name for name in (*self.inputs, self.reply) if column_key(name) not in keys]
 
     @property
-    def key(self) -> tuple[frozenset[str], str]:
-        """What is equal for the same columns in another order or case."""
-        return frozenset(map(column_key, self.inputs)), column_key(self.reply)
+    def key(self) -> TableKey:
+        """See `table_key`."""
+        return table_key(Names(columns=self.inputs, reply=self.reply))
 
 
 def _text(cells: Cells, name: str) -> str:
@@ -75,10 +79,40 @@ def columns_in(rows: Sequence[Cells]) -> list[str]:
     return list(dict.fromkeys(normalize_name(name) for row in rows for name in row))
 
 
+def table_for(name: str, present: Sequence[str], choice: Selection, model: Names) -> Names:
+    """The one of a model's tables that a file with these columns is meant for; else NAMELESS.
+
+    Raises:
+        UsageError: that is unclear, and it matters.
+    """
+
+    def likeness(table: Names) -> tuple[bool, bool, bool]:
+        columns, reply = table_key(table)
+        has_inputs = columns == set(map(column_key, choice.columns))
+        return (
+            reply == column_key(choice.label),
+            has_inputs if choice.columns else not Columns(table.columns).missing_in(present),
+            choice.needs_labels and not Columns((), reply).missing_in(present),
+        )
+
+    best = max(map(likeness, model.tables), default=())
+    tables = [table for table in model.tables if likeness(table) == best]
+    if len(tables) == 1 and (any(best) or model.is_task):
+        return tables[0]
+    needs_task = model.is_task and not choice.needs_labels
+    if needs_task or (any(best) and not (choice.columns and choice.label)):
+        options = [f"{columns_flag(each.columns)} --label {quote(each.reply)}" for each in tables]
+        raise UsageError(
+            f"the model has learned several tables: say which one {name} is for, by "
+            f"{listed(options, _COLUMNS_SHOWN, ' or ')}"
+        )
+    return NAMELESS
+
+
 def choose_columns(
     name: str, rows: Sequence[Cells], choice: Selection, remembered: Names = NAMELESS
 ) -> Columns:
-    """The user's choice, completed by what a model remembers, given a table's first rows.
+    """The user's choice, completed by one of a model's tables, given a table's first rows.
 
     Several columns are never taken unless they are named, since some may be private.
 
@@ -133,7 +167,35 @@ def guess_columns(rows: Sequence[Cells], known: Selection | None = None) -> Colu
         del texts[reply]
     longest = sorted(texts, key=lambda name: -sum(map(len, texts[name])))[:1]
     inputs = known.columns or tuple(longest if any(map(is_text, texts.values())) else texts)
+    if inputs and reply and not known.columns:
+        prompts, replies = map(Columns(inputs).prompt, rows), (_text(row, reply) for row in rows)
+        if needed := deciding_column(rows, list(prompts), list(replies), list(texts)):
+            inputs = tuple(name for name in texts if name in (*inputs, needed))
     return Columns(inputs, reply) if inputs and (reply or not known.needs_labels) else None
+
+
+def deciding_column(
+    rows: Sequence[Cells], prompts: Sequence[str], replies: Sequence[str], others: Sequence[str]
+) -> str:
+    """One of the other columns that decides the replies where the prompts do not; else ""."""
+    is_ambiguous = _are_ambiguous(prompts, replies)
+    for name in sorted(others, key=lambda name: -sum(map(len, filled_cells(rows, name)))):
+        cells = [_text(row, name) for row in rows]
+        is_still = _are_ambiguous(list(zip(prompts, cells, strict=True)), replies)
+        filled = [at for at, cell in enumerate(cells) if cell]
+        decided = [not is_still[at] for at in filled if is_ambiguous[at]]
+        # Any table may have a few questions twice, and a few rows that contradict each other.
+        if 2 * len(decided) > len(filled) > 1 and sum(decided) >= _NEARLY_ALL * len(decided):
+            return name
+    return ""
+
+
+def _are_ambiguous(prompts: Sequence[Hashable], replies: Sequence[str]) -> list[bool]:
+    """Whether each prompt has several replies."""
+    found = defaultdict[Hashable, set[str]](set)
+    for prompt, reply in zip(prompts, replies, strict=True):
+        found[prompt].add(reply)
+    return [len(found[prompt]) > 1 for prompt in prompts]
 
 
 def _reply_rank(name: str, cells: Sequence[str]) -> tuple[bool, ...]:

@@ -25,7 +25,7 @@ from p2pnet.language.data.records import (
     parse_record,
 )
 from p2pnet.language.data.replies import Sample
-from p2pnet.language.data.report import SKIPPED, Remark
+from p2pnet.language.data.report import SKIPPED, Remark, longer_than
 from p2pnet.language.data.rows import Row
 from p2pnet.language.data.whole_samples import AS_TEXT, RecordEncoder
 from p2pnet.language.generation.rollouts import common_prefix
@@ -48,8 +48,8 @@ class PreferenceEncoder(RecordEncoder):
 
     def __init__(self, tokenizer: Tokenizer, length: int, date: datetime) -> None:
         super().__init__(tokenizer, length, date)
-        why = f"both answers, each with the prompt, are longer than {length:,} tokens together"
-        self._too_long = Remark(SKIPPED, f"{why}: a new adapter can have a higher --max-length")
+        why = f"both answers, each with the prompt, are {longer_than(length)} together"
+        self._too_long = Remark(SKIPPED, why)
 
     def _row(self, text: str) -> list[Sample]:
         record, unused = parse_record(text, prefers_pair=True)
@@ -60,6 +60,11 @@ class PreferenceEncoder(RecordEncoder):
         self.report.add_unused(unused)
         if record.chosen == record.rejected:
             raise SkippedError(_EQUAL)
+        sides = [side for side in record if isinstance(side, Pair)]
+        if not all(side.completion.strip() for side in sides):
+            raise SkippedError(_NO_ANSWER)
+        if sides and all(map(self._takes_template, sides)):
+            record = Preference(*(side.as_conversation() for side in sides))
         (prompt, chosen), (_, rejected) = map(self._tokens, record)
         if chosen == rejected:
             raise SkippedError(_EQUAL)

@@ -15,7 +15,7 @@ from p2pnet.language.data.messages import SkippedError
 from p2pnet.language.data.multiple_choice import shows_letters
 from p2pnet.language.data.records import Conversation, Problem, parse_problem
 from p2pnet.language.data.replies import Sample
-from p2pnet.language.data.report import SKIPPED, Remark
+from p2pnet.language.data.report import SKIPPED, Remark, longer_than
 from p2pnet.language.data.whole_samples import RecordEncoder
 from p2pnet.language.objectives.rewards import LETTER, NUMBER, parse_reward
 from p2pnet.language.text.tokenizer import Tokenizer
@@ -40,7 +40,7 @@ class PromptEncoder(RecordEncoder):
     def __init__(self, tokenizer: Tokenizer, length: int, date: datetime, reward: str) -> None:
         super().__init__(tokenizer, length, date)
         self._reward = parse_reward(reward)
-        self._too_long = Remark(SKIPPED, f"prompt and answer are longer than {length:,} tokens")
+        self._too_long = Remark(SKIPPED, f"prompt and answer are {longer_than(length)}")
 
     def _row(self, text: str) -> list[Sample]:
         problem, unused = parse_problem(text)

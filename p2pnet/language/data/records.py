@@ -52,6 +52,7 @@ ANSWER_KEYS = (
 )  # fmt: skip
 # A table's reader adds this key to a row whose answer, such as 4,125, may have a decimal comma.
 AMBIGUOUS_NUMBER = "p2pnet_ambiguous_number"
+CHAT_TEMPLATE = "chat_template"  # if it is false, prompt and completion are trained as they are
 _CONVERSATIONS = tuple((key,) for key in CONVERSATION_KEYS)
 _INSTRUCTIONS = (
     ("prompt", "response"), ("instruction", "output"), ("instruction", "response"),
@@ -71,7 +72,7 @@ FLAG_KEYS = ("label", "kto_tag", "weight")
 # Only these, flags and the columns of a question's options are stored on peers.
 READ_KEYS = frozenset((
     *PROMPT_KEYS, *DETAIL_KEYS, *OPTION_KEYS, *ANSWER_KEYS, *_PREFERENCE, *TEXT, *_WINDOW_KEYS,
-    *_MEDIA, "system", "system_prompt", "history", "documents", AMBIGUOUS_NUMBER,
+    *_MEDIA, "system", "system_prompt", "history", "documents", AMBIGUOUS_NUMBER, CHAT_TEMPLATE,
 ))  # fmt: skip
 _CORRECTION_KEY = re.compile(
     "correction|corrected|"
@@ -88,10 +89,17 @@ class OtherObjectiveError(UsageError):
 
 
 class Pair(NamedTuple):
-    """A prompt and its completion, which no chat template wraps."""
+    """A prompt and its completion. Unless it `is_raw`, a chat model's template may wrap them."""
 
     prompt: str
     completion: str
+    is_raw: bool = False
+
+    def as_conversation(self) -> Conversation:
+        """The same as messages, without the space that often joins a completion to its prompt."""
+        reply = re.sub(r"^ (?! )", "", self.completion)
+        turns = [message("user", self.prompt), message("assistant", reply)]
+        return Conversation(turns, [1], is_instruction=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,7 +291,7 @@ def record_fields(record: Conversation | Pair | str) -> list[tuple[str, str]]:
     if isinstance(record, str):
         return [("text", record)]
     if isinstance(record, Pair):
-        return list(zip(COMPLETION, record, strict=True))
+        return list(zip(COMPLETION, record[:2], strict=True))
     found: list[tuple[str, Any]] = [("tools", record.tools), ("settings", record.settings)]
     for turn in record.messages:
         role = turn["role"]
@@ -318,8 +326,12 @@ def _record(form: tuple[str, ...], row: dict[str, Any]) -> Record:
     if question.text is None or isinstance(row[after], list):
         return _conversation(row, question.turns, _take_reply(row, after))
     if form == COMPLETION and not needs_template:
-        return Pair(question.text, take_text(row, after))
+        return Pair(question.text, take_text(row, after), _take_is_raw(row))
     return _conversation(row, [], question.turns + _take_reply(row, after), is_instruction=True)
+
+
+def _take_is_raw(row: dict[str, Any]) -> bool:
+    return flag_of(row.pop(CHAT_TEMPLATE, None)) is False
 
 
 def _needs_template(row: dict[str, Any]) -> bool:
@@ -352,7 +364,8 @@ def _preference(row: dict[str, Any]) -> Preference:
     if are_texts and text is not None and key == "prompt" and not needs_template:
         if not text.strip():
             raise SkippedError(NO_QUESTION)
-        return Preference(*(Pair(text, answer[0]["content"]) for answer in answers))
+        is_raw = _take_is_raw(row)
+        return Preference(*(Pair(text, answer[0]["content"], is_raw) for answer in answers))
     is_instruction = are_texts and text is not None
     return Preference(
         _conversation(dict(row), turns + shared, answers[0], is_instruction=is_instruction),
@@ -375,12 +388,13 @@ def _repeats_prompt(row: dict[str, Any], shared: list[Any]) -> bool:
 def _with_implicit_prompt(row: dict[str, Any]) -> Preference:
     """As in TRL, a prompt that is not given is what the two texts have in common."""
     texts = [take_text(row, side) for side in _PREFERENCE]
+    _take_is_raw(row)
     prompt = os.path.commonprefix(texts).removesuffix(" ")  # noqa: RUF071
     for key, value in row.items():
         # Two answers often share their first words. A longer sentence is then the real question.
         if len(str(value).split()) > max(len(prompt.split()), 1) and len(prompt) < _OPENING_CHARS:
             raise lost(key)
-    return Preference(*(Pair(prompt, text[len(prompt) :]) for text in texts))
+    return Preference(*(Pair(prompt, text[len(prompt) :], is_raw=True) for text in texts))
 
 
 def _problem(row: dict[str, Any]) -> Problem:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from p2pnet.errors import UsageError
 from p2pnet.language.data.messages import Message, SkippedError
-from p2pnet.language.data.records import Conversation, parse_record
+from p2pnet.language.data.records import Conversation, Pair, parse_record
 from p2pnet.language.data.rows import Row
 from p2pnet.language.text.question_keys import question_key
 from p2pnet.language.text.reasoning import with_reasoning_apart
@@ -37,6 +37,8 @@ def conversation_in(row: Row) -> Conversation:
         record, _ = parse_record(row.text)
     except (UsageError, SkippedError):
         return _NO_CONVERSATION
+    if isinstance(record, Pair) and not record.is_raw:
+        return record.as_conversation()
     return record if isinstance(record, Conversation) else _NO_CONVERSATION
 
 

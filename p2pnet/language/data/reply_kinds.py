@@ -9,9 +9,14 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
+from collections.abc import Sequence
+
+from p2pnet.data.label_spellings import count_labels
 
 CLOSED_LABELS_MAX = 1000
 _LABEL_WORDS_MAX, _LABEL_CHARS_MAX = 5, 80
+_LABELS_CHARS_MAX = 160_000  # of all labels together
+_SPELLINGS_MAX = 8  # per label, on average
 _MOST = 0.8  # of the rows
 _NUMBER = re.compile(r"[-+\u2212$€£]?\.?\d[-+\d\s.,e]*[%€]?")
 _IDENTIFIER = re.compile(r"[^\W_]+(_[^\W_]+)+")
@@ -45,10 +50,15 @@ def _may_be_label(text: str) -> bool:
 
 
 class ReplyCounts:
-    """Counts the kinds of some rows' replies, in bounded memory."""
+    """Counts the kinds of some rows' replies, in bounded memory.
 
-    def __init__(self) -> None:
-        self._rows = self._extracted = self._codes = self._short = 0
+    Args:
+        known: a model's labels, whose spellings are kept.
+    """
+
+    def __init__(self, known: Sequence[str] = ()) -> None:
+        self._known = known
+        self._rows = self._extracted = self._codes = self._short = self._chars = 0
         self._replies = Counter[str]()
         self._is_open = False  # there are too many or too long replies for a set of labels
 
@@ -63,11 +73,12 @@ class ReplyCounts:
             self._codes += 1
         elif _may_be_label(reply):
             self._short += 1
-        has_room = reply in self._replies or len(self._replies) < CLOSED_LABELS_MAX
-        if has_room and len(reply) <= 2 * _LABEL_CHARS_MAX:
-            self._replies[reply] += 1
-        else:
-            self._is_open = True
+        if reply not in self._replies:
+            self._chars += len(reply)
+            if not _are_few_enough(len(self._replies), self._chars, _SPELLINGS_MAX):
+                self._is_open = True
+                return
+        self._replies[reply] += 1
 
     @property
     def is_task(self) -> bool:
@@ -76,15 +87,37 @@ class ReplyCounts:
         return self._extracted + self._codes + labels >= _MOST * self._rows > 0
 
     @property
+    def has_few_labels(self) -> bool:
+        """Whether there are several replies, each on average at least as often as their number."""
+        count = len(self.labels)
+        return count > 1 and count**2 <= self._rows and self._are_most_repeated
+
+    @property
     def is_closed(self) -> bool:
-        """Whether a new row probably has one of these replies (the Good-Turing estimate)."""
-        return self._extracted < _MOST * self._rows <= self._repeated
+        """Whether a new row probably has one of these replies.
+
+        Fields and quotes may repeat only because several rows tell of the same thing.
+        """
+        is_extracted = self._extracted >= _MOST * self._rows
+        return self.has_few_labels if is_extracted else self._are_most_repeated
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """The different replies; none if they are too many or too long."""
-        return () if self._is_open else tuple(sorted(self._replies))
+        """The different replies, each in one spelling; none if they are too many or too long."""
+        labels = sorted(count_labels(self._replies, self._known))
+        fit = not self._is_open and _are_few_enough(len(labels), sum(map(len, labels)))
+        return tuple(labels) if fit else ()
+
+    @property
+    def _are_most_repeated(self) -> bool:
+        """By the Good-Turing estimate, their share is how likely a new row has a known reply."""
+        return self._repeated >= _MOST * self._rows
 
     @property
     def _repeated(self) -> int:
-        return sum(count for count in self._replies.values() if count > 1)
+        counts = count_labels(self._replies, self._known).values()
+        return sum(count for count in counts if count > 1)
+
+
+def _are_few_enough(count: int, chars: int, spellings: int = 1) -> bool:
+    return count <= spellings * CLOSED_LABELS_MAX and chars <= spellings * _LABELS_CHARS_MAX

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ SKIPPED, SHORTENED, CHANGED = "skipped", "shortened", "changed"
 PLACES_MAX, FILES_NAMED_MAX = 5000, 50  # per remark
 PLACES_SHOWN = 8
 KEYS_MAX = 16
+_LONGER_THAN = "longer than"
 
 
 class Remark(NamedTuple):
@@ -18,6 +20,16 @@ class Remark(NamedTuple):
 
     kind: str
     reason: str
+
+
+def longer_than(tokens: int) -> str:
+    """The words of every reason that is about a record's length."""
+    return f"{_LONGER_THAN} {tokens:,} tokens"
+
+
+def too_long_lines(lines: Iterable[str], kinds: Sequence[str]) -> list[str]:
+    """Those of `Report.lines` that have such a reason, and one of these kinds."""
+    return [line for line in lines if line.startswith(tuple(kinds)) and _LONGER_THAN in line]
 
 
 class Place(NamedTuple):

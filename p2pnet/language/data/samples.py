@@ -23,6 +23,7 @@ from p2pnet.language.data.prompts import PromptEncoder
 from p2pnet.language.data.report import SHORTENED, Place, Remark
 from p2pnet.language.data.rows import Row
 from p2pnet.language.data.sources import RecordSource, StoredRecords
+from p2pnet.language.data.unread_inputs import with_all_inputs
 from p2pnet.language.data.whole_samples import RecordEncoder
 from p2pnet.language.data.windows import WindowEncoder
 from p2pnet.language.text import documents
@@ -69,6 +70,7 @@ class Rules(NamedTuple):
     windows: bool = False
     objective: str = ""  # its kind
     reward: str = ""
+    labels: tuple[str, ...] = ()  # of a task, as they are to be spelled
 
     def encoder(self, source: RecordSource) -> RecordEncoder:
         """A new encoder for these records."""
@@ -76,8 +78,9 @@ class Rules(NamedTuple):
             return PreferenceEncoder(self.tokenizer, self.length, source.date)
         if self.objective == GRPO:
             return PromptEncoder(self.tokenizer, self.length, source.date, self.reward)
-        kind = WindowEncoder if self.windows else RecordEncoder
-        return kind(self.tokenizer, self.length, source.date)
+        if self.windows:
+            return WindowEncoder(self.tokenizer, self.length, source.date)
+        return RecordEncoder(self.tokenizer, self.length, source.date, self.labels)
 
 
 async def cache_for(session: Session | None, source: RecordSource | Corpus) -> Path | None:
@@ -98,7 +101,7 @@ async def tokenize(source: RecordSource, rules: Rules, cache: Path | None) -> To
     """
 
     def rows(writer: CacheWriter) -> Iterator[Row]:
-        for row in source.rows():
+        for row in with_all_inputs(source.name, source.rows()):
             writer.progress(source.share_read)
             yield row
 
@@ -109,7 +112,14 @@ async def tokenize(source: RecordSource, rules: Rules, cache: Path | None) -> To
         return encoder.report.lines(source.name), encoder.report.to_json()
 
     identity = await asyncio.to_thread(source.identity)
-    key = ["records", source.name, identity, _identity_of(rules.tokenizer), *rules[1:]]
+    key = [
+        "records",
+        source.name,
+        identity,
+        source.is_raw,
+        _identity_of(rules.tokenizer),
+        *rules[1:],
+    ]
     found = await cached(cache, key, rules.tokenizer.size, fill, source.name)
     return Tokenized(found, *found.notes)
 

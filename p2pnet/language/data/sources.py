@@ -46,7 +46,7 @@ from p2pnet.errors import ForgedError, UsageError, file_errors
 from p2pnet.language.data.columns import PROGRAM_DATA, Cells, Columns
 from p2pnet.language.data.messages import SkippedError, decoded
 from p2pnet.language.data.questions import CONVERSATION_KEYS
-from p2pnet.language.data.records import NEEDED_KEYS, parse_problem, parse_record
+from p2pnet.language.data.records import CHAT_TEMPLATE, NEEDED_KEYS, parse_problem, parse_record
 from p2pnet.language.data.report import KEYS_MAX, Place
 from p2pnet.language.data.rows import (
     JSON,
@@ -59,6 +59,7 @@ from p2pnet.language.data.rows import (
     table_row_json,
     without_class_labels,
 )
+from p2pnet.language.data.unread_inputs import with_all_inputs
 from p2pnet.language.data.unread_keys import without_unread
 from p2pnet.net.object_store import path_of
 from p2pnet.records import earlier_formats
@@ -79,12 +80,14 @@ class RecordSource(ABC):
         date: when they were written, in UTC so that it is the same everywhere; see `RecordEncoder`.
         share_read: how far `rows` has come, from 0 to 1.
         left_out: the columns of their table that were not chosen.
+        is_raw: each gets `CHAT_TEMPLATE` set to false.
     """
 
     name: str
     date: datetime
     share_read = 0.0
     left_out: Sequence[str] = ()
+    is_raw = False
 
     @abstractmethod
     def identity(self) -> Any:
@@ -98,7 +101,7 @@ class RecordSource(ABC):
         is_empty = True
         for row in without_class_labels(self._all_rows):
             is_empty = False
-            yield row
+            yield _as_raw(row) if self.is_raw else row
         if is_empty:
             raise UsageError(f"{self.name} is empty: it needs lines with {NEEDED_KEYS}")
 
@@ -125,7 +128,7 @@ class RecordSource(ABC):
             file_errors(f"there is no space for {self.name}"),
             tempfile.TemporaryFile(prefix="p2pnet-data-") as file,
         ):
-            for row in self.rows():
+            for row in with_all_inputs(self.name, self.rows()):
                 _check(row)
                 if (row.place[:2], row.date, row.saved) != origin:
                     origin = row.place[:2], row.date, row.saved
@@ -144,6 +147,12 @@ class RecordSource(ABC):
         facts = Dataset(records=Records(count=count))
         facts.sources.add(reference=public_source(self.name))
         return samples, facts
+
+
+def _as_raw(row: Row) -> Row:
+    if not isinstance(record := decoded(row.text), dict):
+        return row
+    return row._replace(text=json.dumps(record | {CHAT_TEMPLATE: False}, ensure_ascii=False))
 
 
 def _samples_in(file: IO[bytes]) -> Samples:
@@ -278,6 +287,7 @@ def open_records(named: Reference) -> RecordSource | None:
     if files := _open_files(
         named, partial(has_records, sheet=named.choice.sheet), _may_have_records
     ):
+        files.is_raw = named.is_raw
         files.check()
     return files
 

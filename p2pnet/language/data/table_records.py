@@ -10,6 +10,7 @@ from typing import Any
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.data.column_selection import ALL_COLUMNS, Selection
 from p2pnet.data.labels import NAMELESS, Names
+from p2pnet.data.learned_tables import same_table
 from p2pnet.data.references import Reference
 from p2pnet.data.table_rows import FIRST_ROWS, column_key
 from p2pnet.errors import UsageError
@@ -22,6 +23,7 @@ from p2pnet.language.data.columns import (
     filled_cells,
     guess_columns,
     is_text,
+    table_for,
 )
 from p2pnet.language.data.messages import decoded
 from p2pnet.language.data.questions import CONVERSATION_KEYS
@@ -40,7 +42,8 @@ class TableRecords(RecordSource):
     ) -> None:
         self.name, self.date, self.table, self.choice = table.name, table.date, table, choice
         first = _first_rows(table, choice, remembered)
-        chosen = choose_columns(table.name, first, choice, remembered)
+        known = table_for(table.name, columns_in(first), choice, remembered)
+        chosen = choose_columns(table.name, first, choice, known)
         self._columns = chosen._replace(is_task=choice.is_task)
         used = set(map(column_key, (*chosen.inputs, chosen.reply)))
         self.left_out = [name for name in columns_in(first) if column_key(name) not in used]
@@ -107,8 +110,9 @@ def with_remembered(source: RecordSource, remembered: Names) -> RecordSource:
     if not has_columns(source):
         return source
     present = columns_in(_first_rows(source, ALL_COLUMNS, remembered))
-    is_missing = Columns(remembered.columns, remembered.reply).missing_in(present)
-    return source if is_missing else TableRecords(source, ALL_COLUMNS, remembered)
+    if all(Columns(each.columns, each.reply).missing_in(present) for each in remembered.tables):
+        return source
+    return TableRecords(source, ALL_COLUMNS, remembered)
 
 
 def table_names(sources: Sequence[RecordSource], remembered: Names = NAMELESS) -> list[Names]:
@@ -117,11 +121,14 @@ def table_names(sources: Sequence[RecordSource], remembered: Names = NAMELESS) -
     Tables with the same columns count as one, so a few more rows belong to the same task.
     """
     chosen = [source.columns() for source in sources]
-    counts = {columns.key: ReplyCounts() for columns in chosen if columns}
+    known = {each.key: same_table(remembered, each.key) for each in chosen if each}
+    counts = {key: ReplyCounts(table.classes) for key, table in known.items()}
     for source, columns in zip(sources, chosen, strict=True):
         if columns:
             _count(source, counts[columns.key])
-    return [_names(each, counts[each.key], remembered) if each else NAMELESS for each in chosen]
+    return [
+        _names(each, counts[each.key], known[each.key]) if each else NAMELESS for each in chosen
+    ]
 
 
 def _count(source: RecordSource, counts: ReplyCounts) -> None:
@@ -131,10 +138,8 @@ def _count(source: RecordSource, counts: ReplyCounts) -> None:
 
 
 def _names(columns: Columns, counts: ReplyCounts, remembered: Names) -> Names:
-    if columns.key != Columns(remembered.columns, remembered.reply).key:
-        remembered = NAMELESS
     is_task = columns.is_task
     if is_task is None:
-        is_task = counts.is_task or remembered.is_task or bool(remembered.classes)
+        is_task = counts.is_task or remembered.is_task
     is_closed = is_task and (counts.is_closed or remembered.classes)
     return Names(counts.labels if is_closed else (), columns.inputs, columns.reply, is_task)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import shlex
 from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
 
+from p2pnet.data.label_spellings import Spellings
 from p2pnet.errors import TooLongError, UsageError
 from p2pnet.language.data.columns import REPLY_NAMES
 from p2pnet.language.data.messages import SkippedError
@@ -19,7 +21,7 @@ from p2pnet.language.data.records import (
     parse_record,
 )
 from p2pnet.language.data.replies import ReplyEncoder, Sample
-from p2pnet.language.data.report import CHANGED, SHORTENED, SKIPPED, Remark, Report
+from p2pnet.language.data.report import CHANGED, SHORTENED, SKIPPED, Remark, Report, longer_than
 from p2pnet.language.data.rows import Row
 from p2pnet.language.text.roles import leading_system_messages
 from p2pnet.language.text.tokenizer import Tokenizer
@@ -32,11 +34,7 @@ _GREETING = Remark(CHANGED, "a reply before the first question is not trained on
 AS_TEXT = Remark(
     CHANGED, "the model has no chat template, so question and answer are plain paragraphs"
 )
-_UNTEMPLATED = Remark(
-    CHANGED,
-    "prompt and completion are trained without the chat template, so chats may not change: to "
-    "teach replies, name them question and answer",
-)
+_RESPELLED = Remark(CHANGED, "the label is trained in its usual spelling")
 _SETTING_UNUSED = Remark(
     CHANGED, "the chat template does not use some of chat_template_kwargs, or documents"
 )
@@ -53,6 +51,7 @@ class RecordEncoder:
 
     Args:
         date: what a chat template gets as today's, so that a run has the same samples tomorrow.
+        labels: a task's, which replace their other spellings.
 
     Attributes:
         report: on all records so far.
@@ -60,11 +59,14 @@ class RecordEncoder:
 
     _makes_windows = False
 
-    def __init__(self, tokenizer: Tokenizer, length: int, date: datetime) -> None:
+    def __init__(
+        self, tokenizer: Tokenizer, length: int, date: datetime, labels: Sequence[str] = ()
+    ) -> None:
+        self._spellings = Spellings(labels) if labels else None
         self.tokenizer, self.length, self.report = tokenizer, length, Report()
         self._replies = ReplyEncoder(tokenizer, date)
         self._remarks = self._replies.remarks  # on the current record
-        limit = f"longer than {length:,} tokens"
+        limit = longer_than(length)
         self._too_long = Remark(SKIPPED, f"the last question and its answer alone are {limit}")
         self._shortened = Remark(SHORTENED, f"{limit}, so the oldest turns are left out")
 
@@ -114,11 +116,25 @@ class RecordEncoder:
                 self._remarks[Remark(CHANGED, why + shlex.quote(label))] = None
             return self._text(record)
         if not isinstance(record, Pair):
-            return self._conversation(record)
-        is_plain = record.prompt.strip() and not self.tokenizer.has_special_tokens(record.prompt)
-        if is_plain and self.tokenizer.converses:
-            self._remarks[_UNTEMPLATED] = None
+            return self._conversation(self._respelled(record))
+        if self._takes_template(record):
+            return self._conversation(record.as_conversation())
         return self._pair(record)
+
+    def _takes_template(self, pair: Pair) -> bool:
+        """Whether it is a question to a chat model. Special tokens show an applied template."""
+        if pair.is_raw or self._makes_windows or not self.tokenizer.converses:
+            return False
+        has_template = any(map(self.tokenizer.has_special_tokens, (pair.prompt, pair.completion)))
+        return bool(pair.prompt.strip()) and not has_template
+
+    def _respelled(self, row: Conversation) -> Conversation:
+        *question, reply = row.messages
+        label = self._spellings and self._spellings.label_of(reply["content"])
+        if label in (None, reply["content"]):
+            return row
+        self._remarks[_RESPELLED] = None
+        return replace(row, messages=[*question, {**reply, "content": label}])
 
     def _text(self, text: str) -> list[str]:
         if not text:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import unicodedata
 
-from p2pnet.language.text.words import folded
+from p2pnet.base.text import caseless
 
 _OTHER_SCRIPTS_PUNCTUATION = re.compile("[。、，？！¿¡؟،।]")
 _OTHER_WIDTH = re.compile("[\uff01-\uffee]+")
@@ -23,8 +23,6 @@ _OPTION = re.compile(r"((?<![\w-])-[A-Za-z]+)")  # -r is not -R
 # Arabic's vowel marks and tatweel, Hebrew's points, and the selector of an emoji's style.
 _OPTIONAL_MARKS = re.compile("[\u064b-\u0652\u0670\u0640\u05b0-\u05bc\u05c1\u05c2\ufe0f]")
 _ALEF, _ALEF_WITH_MARK = "\u0627", re.compile("[\u0622\u0623\u0625]")
-# Case folding leaves a dot on Turkish's dotted capital I, and dots its dotless one.
-_TURKISH_I = re.compile(r"i\u0307|\b\u0131")
 _WORD_OR_SYMBOL = re.compile(r"[^\W\u3040-\u9fff]+|\S")  # Chinese and Japanese have no spaces
 
 
@@ -36,5 +34,5 @@ def question_key(text: str) -> str:
     text = _QUOTES.sub(" ", _PUNCTUATION.sub(" ", text))
     text = _HYPHEN.sub(" ", _APOSTROPHE.sub("", text))
     parts = _OPTION.split(text)
-    parts[::2] = [_TURKISH_I.sub("i", folded(part)) for part in parts[::2]]
+    parts[::2] = map(caseless, parts[::2])
     return " ".join(_WORD_OR_SYMBOL.findall("".join(parts)))

@@ -15,6 +15,7 @@ from p2pnet.client.withdrawals import with_withdrawals, withdrawal_table
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import reads_tokens
+from p2pnet.data.label_spellings import distinct_labels
 from p2pnet.data.labels import Names
 from p2pnet.data.mixtures import MIXED_MAX, weighted_rows
 from p2pnet.data.stored_records import holds_records
@@ -134,7 +135,7 @@ async def mixed_tables(
     """
     found = [await part.find_names(session) for part, _ in parts]
     columns = next((names.columns for names in found if names.columns), ())
-    known = Names(tuple(sorted({name for names in found for name in names.classes})), columns)
+    known = Names(distinct_labels(name for names in found for name in names.classes), columns)
     xs: list[Array] = []
     ys: list[Array] = []
     for (part, weight), names in zip(parts, found, strict=True):

@@ -192,7 +192,8 @@ async def _hugging_face(
     if may_be_records and (records := await asyncio.to_thread(dataset_records, dataset)):
         return TrainingData("the data", records, max_length=max_length)
     if network and graph and graph.tokenizer and (known := await network.names()).reply:
-        return await _table(dataset, Selection(known.reply, known.columns), max_length)
+        records = await asyncio.to_thread(TableRecords, program_rows(dataset), Selection(), known)
+        return TrainingData("the data", records, max_length=max_length)
     if not hasattr(dataset, "to_parquet"):
         return BatchIterable(dataset)
     return TrainingData("", await asyncio.to_thread(_numeric_table, dataset))

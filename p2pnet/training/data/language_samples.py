@@ -25,6 +25,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.language.data import samples
+from p2pnet.language.data.report import SHORTENED, SKIPPED, too_long_lines
 from p2pnet.language.data.samples import Rules, check_not_empty, window_arrays
 from p2pnet.language.data.sources import RecordSource
 from p2pnet.language.import_export import tokenizer_of
@@ -44,17 +45,25 @@ async def tokenize_records(
     source: RecordSource,
     max_length: int,
     objective: log_pb2.Objective,
+    labels: tuple[str, ...],
+    *,
+    needs_all: bool,
 ) -> Samples:
     """Returns whole samples of up to `max_length` tokens; for 0, windows of the input's length.
 
     Logs a warning with the totals, and with whatever was skipped or shortened.
+
+    Raises:
+        UsageError: it `needs_all` records, but some are too long.
     """
     tokenizer, length = await tokenizer_of(session, graph), max_length or sequence_length(graph)
-    rules = Rules(tokenizer, length, not max_length, objective.kind, objective.reward)
+    rules = Rules(tokenizer, length, not max_length, objective.kind, objective.reward, labels)
     if rules.windows:
         x, y, lines = await asyncio.to_thread(window_arrays, source, rules)
     else:
         found = await samples.tokenize(source, rules, await samples.cache_for(session, source))
+        if needs_all:
+            _check_all_fit(graph, source.name, found.remarks)
         check_not_empty(source.name, len(found.samples), found.remarks)
         x, y, lines = found.samples.x, found.samples.y, found.summary(source.name)
         if objective.reward:  # its targets are the answers' bytes
@@ -62,6 +71,17 @@ async def tokenize_records(
     for line in lines:
         log.warning("%s", line)
     return Samples(x, y)
+
+
+def _check_all_fit(graph: CompiledGraph, name: str, remarks: Sequence[str]) -> None:
+    """A chat that exceeds the model's context loses its oldest turns too, so that is no error."""
+    can_grow = graph.max_length < graph.context_tokens
+    if lines := too_long_lines(remarks, [SKIPPED, SHORTENED] if can_grow else [SKIPPED]):
+        grow = "train a new adapter by --name, which gets a higher limit, " * can_grow
+        raise UsageError(
+            f"{name}: training would have {', and '.join(lines)}. Shorten such rows, {grow}or "
+            f"accept that by --max-length {graph.max_length}"
+        )
 
 
 async def tokenize(session: Session, graph: CompiledGraph, text: Array) -> Array:

@@ -14,7 +14,9 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.data.fitting import fit_input, for_training, predicts_tokens, reads_tokens
 from p2pnet.data.labels import NAMELESS, Names, quoted, reorder_columns
+from p2pnet.data.learned_tables import joined_tables
 from p2pnet.errors import UsageError
+from p2pnet.graph.adapters import can_rehearse
 from p2pnet.hops.tensors import Array
 from p2pnet.records.community import Community
 from p2pnet.training.batches import inputs_by_name, table_of
@@ -93,7 +95,12 @@ class NetworkData:
             await check_sources(network.session, community, network.owner(), data, graph)
             if data.parts[0][0] is not data and not reads_tokens(graph):
                 data = await mixed_tables(network.session, data.parts)
-        return await self._aligned(data, held_out)
+        source = await self._aligned(data, held_out)
+        if not held_out:
+            source.require_all_rows()
+            if source.records and can_rehearse(graph) and not await self._has_table(source):
+                await self._remember_table(source)  # a task's model chats again
+        return source
 
     async def open(self, data: TrainingData) -> TrainingData:
         """Locates the data. Of a table with text, it selects the columns that the network has."""
@@ -108,14 +115,15 @@ class NetworkData:
             return source
         return await asyncio.to_thread(source.with_columns, (await self.names()).columns)
 
+    async def _has_table(self, source: TrainingData) -> bool:
+        return bool((await source.table_names(self.network.session)).reply)
+
     async def _remember_table(self, source: TrainingData) -> None:
         network, session = self.network, self.network.session
-        if not (await source.table_names(session)).reply:
-            return
         await cancellable(source.as_records, known := await self.names())
         table = await source.table_names(session)
         if source.objective.kind:  # a reward accepts other replies than the table's
-            table = table._replace(classes=(), is_task=False)
+            table = joined_tables([table, NAMELESS])
         await with_timeout(
             names.remember_table(session, network.info, network.owner(), known, table)
         )
@@ -124,7 +132,7 @@ class NetworkData:
         """Numbers the data's classes and columns as the network does."""
         network, session = self.network, self.network.session
         graph, source = await network.graph(), await self.open(data)
-        if graph.tokenizer and graph.trainable and not held_out:
+        if graph.tokenizer and graph.trainable and not held_out and await self._has_table(source):
             await self._remember_table(source)
         if (given := await source.find_names(session)) == NAMELESS:
             return source

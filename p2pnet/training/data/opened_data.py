@@ -18,7 +18,8 @@ from p2pnet.data.corpus_files import Corpus, corpus_of, names_text_column, open_
 from p2pnet.data.datasets import is_local, read_reference
 from p2pnet.data.downloads import URLS
 from p2pnet.data.images import ImageFolder, has_images
-from p2pnet.data.labels import NAMELESS, Names, joined_tables, labels_as_text, read_labels
+from p2pnet.data.labels import NAMELESS, Names, labels_as_text, read_labels
+from p2pnet.data.learned_tables import joined_tables
 from p2pnet.data.mixtures import split_weight
 from p2pnet.data.record_files import JSON_SUFFIXES, plain_suffix
 from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
@@ -92,11 +93,12 @@ class OpenedData:
         self.files: tuple[str, ...] = ()
         self.objective = log_pb2.Objective()
         self.originals = 0
+        self._needs_all_rows = False
         self.stored_id = ""
         self._title = self._given  # for messages
         self._held_out, self._may_be_on_hub = held_out, False
         self._raw: RecordSource | Mixture | ImageFolder | Corpus | None = None
-        self._whole: dict[tuple[str, int, bool], tuple[Array, Array]] = {}  # see `samples`
+        self._whole: dict[tuple[Any, ...], tuple[Array, Array]] = {}  # see `samples`
         self._parts: list[tuple[Self, float]] | None = None
         self._named: Reference | None = None  # if it is in files
         self._remembered: Names | None = None  # see `as_records`
@@ -126,6 +128,10 @@ class OpenedData:
                 f"{parsed.place} is not a file, so its columns are already chosen: leave out "
                 "--label and --columns, and select another file's columns after its name: "
                 "'new.csv#label=price'"
+            )
+        elif parsed.is_raw:
+            raise UsageError(
+                f"{parsed.place} is not a file: give chat_template=no when you register it"
             )
         self._is_stored = self.arrays is None and self._raw is None and self.unread is None
 
@@ -187,6 +193,11 @@ class OpenedData:
             self.objective, self._whole = objective, {}
         for part, _ in self._parts or ():
             part.read_for(objective)
+
+    def require_all_rows(self) -> None:
+        """Makes a record that is too long an error from now on, unless `max_length` was given."""
+        for part, _ in self.parts:
+            part._needs_all_rows = self.max_length is None
 
     @property
     def parts(self) -> Sequence[tuple[Self, float]]:
@@ -285,6 +296,15 @@ class OpenedData:
     @property
     def _is_task(self) -> bool:
         return self._table is not None and self._table.is_task
+
+    @property
+    def _labels(self) -> tuple[str, ...]:
+        return self._table.classes if self._table else ()
+
+    @property
+    def records(self) -> list[RecordSource]:
+        """Those of its parts that have been opened as conversations."""
+        return [part._raw for part, _ in self.parts if isinstance(part._raw, RecordSource)]
 
     async def _locate_records(self, session: Session) -> None:
         await self.locate(session)

@@ -59,6 +59,7 @@ from p2pnet.language.models.families import design
 from p2pnet.language.objectives.rewards import CATALOGUE, parse_reward, reward_text
 from p2pnet.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 from p2pnet.log.jobs import DPO, GRPO, OBJECTIVES
+from p2pnet.training.data.sample_lengths import needed_length
 from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 from p2pnet.training.quality import newest_replies
 
@@ -89,8 +90,12 @@ async def preview(
         if not objective and await asyncio.to_thread(has_preferences, source.rows()):
             objective = DPO
         if objective == DPO:
-            limit = max_length or _pair_limit(graph, rules.length)
-            rules = rules._replace(length=limit, windows=False, objective=DPO)
+            rules = rules._replace(windows=False, objective=DPO)
+        if not (max_length or graph.is_packed or rules.windows):  # as a new adapter
+            needed = await cancellable(needed_length, [source], rules, graph.context_tokens)
+            rules = rules._replace(length=needed.tokens)
+        (table,) = await cancellable(table_records.table_names, [source], remembered)
+        rules = rules._replace(labels=table.classes)
         found = await tokenize(source, rules, await cache_for(session, source))
     elif reward:
         raise UsageError(f"{ref} has no records: --reward needs rows of prompt and answer")
@@ -163,13 +168,6 @@ def _objective_of(given: str | None, reward: str | Sequence[str] | None) -> str:
     if given == DPO and reward:
         raise UsageError("--reward needs --objective grpo")
     return GRPO if reward else given or ""
-
-
-def _pair_limit(graph: CompiledGraph, usual: int) -> int:
-    """A sample has both answers, so `train` gives a new adapter up to twice the usual length."""
-    if graph.is_packed or not sample_limit(graph):
-        return usual
-    return min(2 * usual, graph.context_tokens)
 
 
 async def _open(

@@ -103,10 +103,8 @@ class TrainingData(OpenedData):
             UsageError: they do not fit the network.
             NotFoundError: no peer stores a dataset of that name.
         """
-        if graph is not None and can_rehearse(graph):
-            await self.table_names(session)  # a task's replies are not replaced
-        elif graph is not None and predicts_tokens(graph):
-            await self._locate_records(session)
+        if graph is not None and predicts_tokens(graph):
+            await self.table_names(session)  # a task's labels are respelled, and not replaced
         return await self._samples(session, graph, takes_newest=not self._held_out)
 
     async def tokenized_parts(self, session: Session, graph: CompiledGraph) -> list[TokenizedPart]:
@@ -130,9 +128,10 @@ class TrainingData(OpenedData):
         await self.locate(session)
         if graph is not None and (length := sample_limit(graph, self.max_length)):
             takes_newest = takes_newest and can_rehearse(graph)
-            key = graph.tokenizer, length, takes_newest
+            rules = graph.tokenizer, length, *(part._labels for part, _ in self.parts)
+            key = *rules, takes_newest
             # A mixture replaces replies as it mixes. Other data is read once, and reported once.
-            as_read = key if self._parts else (graph.tokenizer, length, False)
+            as_read = key if self._parts else (*rules, False)
             if as_read not in self._whole:
                 self._whole = {as_read: await self._whole_samples(session, graph, length)}
             if key not in self._whole:
@@ -192,7 +191,10 @@ class TrainingData(OpenedData):
     ) -> Samples:
         from p2pnet.training.data.language_samples import tokenize_records
 
-        return await tokenize_records(session, graph, records, max_length, self.objective)
+        objective, labels = self.objective, self._labels
+        return await tokenize_records(
+            session, graph, records, max_length, objective, labels, needs_all=self._needs_all_rows
+        )
 
     async def _mixed(
         self, session: Session, graph: CompiledGraph, mixture: Mixture, max_length: int

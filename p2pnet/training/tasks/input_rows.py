@@ -23,7 +23,7 @@ from p2pnet.data.split_files import with_files
 from p2pnet.data.table_rows import FIRST_ROWS, TABLE_ROW_SUFFIXES, Table
 from p2pnet.data.table_writers import TableLayout
 from p2pnet.errors import UsageError
-from p2pnet.language.data.columns import PROGRAM_DATA, choose_columns
+from p2pnet.language.data.columns import PROGRAM_DATA, choose_columns, columns_in, table_for
 from p2pnet.net.object_store import path_of
 from p2pnet.training.tasks.journal import journal_path
 
@@ -50,6 +50,9 @@ class InputTable:
         names: what the model remembers.
         output: must not be one of its files.
         downloads: deletes any downloaded file.
+
+    Attributes:
+        names: the model's table that these rows belong to.
     """
 
     def __init__(self, ref: str, names: Names, output: Path, downloads: ExitStack) -> None:
@@ -65,7 +68,8 @@ class InputTable:
             is_marked = encoding_of(file.read(4)) != "utf-8"
         choice = replace(named.choice, needs_labels=False)
         rows = [row.cells for row in islice(self._rows(()), FIRST_ROWS)]
-        self.columns = choose_columns(named.place, rows, choice, names)
+        self.names = table_for(named.place, columns_in(rows), choice, names)
+        self.columns = choose_columns(named.place, rows, choice, self.names)
         self.layout = self._empty_layout()
         if is_marked or first.suffix.lower() in SHEETS:  # without a mark, Excel misreads UTF-8
             self.layout.encoding = "utf-8-sig"
@@ -136,18 +140,23 @@ def _files(named: Reference, downloads: ExitStack) -> Mapping[str, Path]:
     return {place: local(place) for place in places}
 
 
-def questions_in(rows: Iterable[Any], columns: Sequence[str], names: Names) -> Iterator[str]:
-    """The question in each of a program's texts or dicts. Raises UsageError."""
+def questions_in(
+    rows: Iterable[Any], columns: Sequence[str], label: str, names: Names
+) -> tuple[Iterator[str], Names]:
+    """The question in each of a program's texts or dicts, and the model's table for them.
+
+    Raises:
+        UsageError: the columns are missing or unclear.
+    """
     if isinstance(rows, str | Mapping | Path):
         raise UsageError("give a list of texts or of dicts; for a file, call infer_table")
     if hasattr(rows, "iterrows"):  # a DataFrame iterates over its columns' names
         rows = rows.to_dict("records")  # type: ignore[attr-defined]
-    rest = map(_cells, rows)
-    if first := list(islice(rest, FIRST_ROWS)):
-        choice = Selection(columns=tuple(columns), needs_labels=False)
-        chosen = choose_columns(PROGRAM_DATA, first, choice, names)
-        yield from map(chosen.prompt, chain(first, rest))
-
-
-def _cells(row: Any) -> Mapping[str, Any]:
-    return row if isinstance(row, Mapping) else {"input text": row}
+    text_column = columns[0] if len(columns) == 1 else "input text"
+    rest = (row if isinstance(row, Mapping) else {text_column: row} for row in rows)
+    if not (first := list(islice(rest, FIRST_ROWS))):
+        return iter(()), names
+    choice = Selection(label, tuple(columns), needs_labels=False)
+    table = table_for(PROGRAM_DATA, columns_in(first), choice, names)
+    chosen = choose_columns(PROGRAM_DATA, first, choice, table)
+    return map(chosen.prompt, chain(first, rest)), table

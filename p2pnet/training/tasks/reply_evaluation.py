@@ -13,15 +13,35 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.data.label_spellings import Spellings
+from p2pnet.data.labels import Names
+from p2pnet.data.learned_tables import all_labels
 from p2pnet.data.token_samples import TokenSamples
 from p2pnet.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.training.quality.chat_model import in_batches
 from p2pnet.training.tasks.exact_match import differences, is_match, wilson_interval
-from p2pnet.training.tasks.task_model import TaskModel
+from p2pnet.training.tasks.task_model import Labels, TaskModel
 
 # A model without a task rarely has a reply word for word, so only a few short ones are generated.
 CHAT_MISTAKES_MAX, CHAT_MISTAKE_TOKENS_MAX = 16, 32
 _SPARE_TOKENS = 16  # beyond the right reply's length
+
+
+class _Tasks:
+    """A model's tasks. Samples have no columns, so a row's task is known by its right reply."""
+
+    def __init__(self, names: Names) -> None:
+        self._closed = {
+            each.classes: Spellings(each.classes) for each in names.tables if each.classes
+        }
+        self._otherwise = names.classes if all(each.classes for each in names.tables) else ()
+
+    def find(self, reply: str) -> tuple[str, Labels]:
+        """A right reply as the model spells it, and the labels that it chooses among."""
+        for labels, spellings in self._closed.items():
+            if (label := spellings.label_of(reply)) is not None:
+                return label, labels
+        return reply, self._otherwise
 
 
 async def score_whole_replies(
@@ -33,22 +53,25 @@ async def score_whole_replies(
         verbatim: by row, whether each token of its last reply is the likeliest.
         mistakes: how many to list.
     """
-    labels = model.names.classes
-    expected = {row: model.text(*_last_reply(samples, row)) for row in verbatim if labels}
-    unknown = {row for row, label in expected.items() if label not in labels}
+    labels, tasks = all_labels(model.names), _Tasks(model.names)
+    expected, choices = dict[int, str](), dict[int, Labels]()
+    for row in verbatim if labels else ():
+        expected[row], choices[row] = tasks.find(model.text(*_last_reply(samples, row)))
+    unknown = {row for row, among in choices.items() if among and expected[row] not in among}
     wrong = unknown | {row for row, is_right in verbatim.items() if not is_right}
-    asked, is_task = sorted(wrong), bool(labels or model.names.is_task)
+    asked, is_task = sorted(wrong), model.names.is_task
     if not is_task:
         asked = _some_short(samples, asked) if mistakes else []
     written, counts = dict(expected), Counter[tuple[str, str]]()
 
     async def ask(row: int) -> None:
         prompt, tokens = _last_reply(samples, row)
-        reply = await model.reply(prompt, len(tokens) + _SPARE_TOKENS)
-        right, text = model.text(prompt, tokens), reply["text"] + "..." * bool(reply["problem"])
+        reply = await model.reply(prompt, len(tokens) + _SPARE_TOKENS, choices.get(row, ()))
+        right = expected.get(row) or model.text(prompt, tokens)
+        text = reply["text"] + "..." * bool(reply["problem"])
         written[row] = text
         if not is_match(right, text):
-            counts.update([(right, text)] if labels else differences(right, text))
+            counts.update([(right, text)] if choices.get(row) else differences(right, text))
         elif is_task:  # otherwise the score would depend on which rows were asked
             wrong.remove(row)
 

@@ -45,11 +45,13 @@ async def infer_table(
             table = await cancellable(InputTable, ref, model.names, output, stack)
         layout, given = table.layout, list(table.layout.types)
         layout.types[_unused(table.columns.reply or "reply", layout.types)] = {str}
-        if model.names.classes:
+        if labels := table.names.classes:
             layout.types[_unused("probability", layout.types)] = {float}
         writer = table_writer(output, layout)
         settings = {"network": network_id, "step": model.step, "tokens": tokens}
         settings["columns"] = list(table.columns.inputs)
+        if model.names.others:
+            settings["label"] = table.names.reply
         journal = stack.enter_context(journal_of(output, settings))
         write = stack.enter_context(writer)
 
@@ -61,7 +63,7 @@ async def infer_table(
                 problems[EMPTY_INPUT] += row.blanks_before
                 done += row.blanks_before
                 values = [*map(row.copied.get, given), reply["text"] or None]
-                if model.names.classes:
+                if labels:
                     values.append(reply["probability"] and round(reply["probability"], 4))
                 write(values)
                 if reply["problem"] == LONG_INPUT and len(missing) < MISSING_ROWS_LISTED_MAX:
@@ -91,7 +93,7 @@ async def _answered(
         questions = ((row, table.columns.prompt(row.cells)) for row in rows)
         to_ask, to_write = tee((row, text, journal.earlier_reply(text)) for row, text in questions)
         asked = ("" if earlier else text for _, text, earlier in to_ask)  # "" goes to no host
-        async with aclosing(model.replies(asked, tokens)) as replies:
+        async with aclosing(model.replies(asked, tokens, table.names.classes)) as replies:
             async for reply in replies:
                 row, text, earlier = next(to_write)
                 if reply["problem"] not in (EMPTY_INPUT, LONG_INPUT):

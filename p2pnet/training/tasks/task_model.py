@@ -6,7 +6,6 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from datetime import UTC, datetime
-from functools import cached_property
 
 from p2pnet.base.tasks import cancel_all
 from p2pnet.client.inference.routing import InferenceRouter
@@ -25,6 +24,9 @@ from p2pnet.vnode.inference.sampling import Sampling
 EMPTY_INPUT, LONG_INPUT, CUT_REPLY = "empty", "too_long", "cut_off"
 _ANY_TEXT = "x"
 
+Labels = tuple[str, ...]
+"""The replies to choose among; () for a free one."""
+
 
 class TaskModel:
     """A language model with its weights after `step`, and the columns and labels that it knows.
@@ -40,18 +42,21 @@ class TaskModel:
         self._tokenizer = tokenizer
         self._generator = TextGenerator(router, tokenizer, together=True, background=True)
         self._encoder = RecordEncoder(tokenizer, self._generator.context, datetime.now(UTC))
+        self._tries: dict[Labels, LabelTrie] = {}
 
     async def check(self, tokens: int) -> None:
         """Raises UsageError unless it can write replies of up to that many tokens."""
         await self._generator.check(Sampling(tokens=tokens))
 
-    async def replies(self, questions: Iterable[str], tokens: int) -> AsyncGenerator[Reply, None]:
+    async def replies(
+        self, questions: Iterable[str], tokens: int, labels: Labels
+    ) -> AsyncGenerator[Reply, None]:
         """Yields the replies in order, and reads only a few questions ahead."""
         slots, pending = asyncio.Semaphore(TEXTS_MAX), deque[asyncio.Task[Reply]]()
 
         async def ask(question: str) -> Reply:
             async with slots:
-                return await self._answer(question, tokens)
+                return await self._answer(question, tokens, labels)
 
         try:
             for question in questions:
@@ -63,18 +68,18 @@ class TaskModel:
         finally:
             await cancel_all(pending)
 
-    async def _answer(self, question: str, tokens: int) -> Reply:
+    async def _answer(self, question: str, tokens: int, labels: Labels) -> Reply:
         if not question:
             return Reply(text="", probability=None, problem=EMPTY_INPUT)
         if (encoded := self._encode(question, _ANY_TEXT)) is None:
             return Reply(text="", probability=None, problem=LONG_INPUT)
-        return await self.reply(encoded[0], tokens)
+        return await self.reply(encoded[0], tokens, labels)
 
-    async def reply(self, prompt: Sequence[int], tokens: int) -> Reply:
-        """One of its labels if it has any; otherwise up to that many tokens."""
+    async def reply(self, prompt: Sequence[int], tokens: int, labels: Labels) -> Reply:
+        """One of the labels if there are any; otherwise up to that many tokens."""
         try:
-            if self.names.classes:
-                label, probability = await self._generator.choose(prompt, self._labels)
+            if labels:
+                label, probability = await self._generator.choose(prompt, self._trie(labels))
                 return Reply(text=label, probability=probability, problem=None)
             sampled = self._generator.sample(prompt, Sampling(tokens=tokens, temperature=0))
             reply = [token async for token, _ in sampled]
@@ -90,13 +95,14 @@ class TaskModel:
         message = {"role": "assistant", "content": "".join(pieces) + decoder.finish()}
         return str(with_reasoning_apart(message)["content"]).strip()
 
-    @cached_property
-    def _labels(self) -> LabelTrie:
-        encoded = {label: self._encode(_ANY_TEXT, label) for label in self.names.classes}
-        # Training has skipped the rows of a label that cannot be encoded.
-        if not (replies := {label: both[1] for label, both in encoded.items() if both}):
-            raise UsageError(f"no label fits the context of {self.name}: train shorter ones")
-        return LabelTrie(replies)
+    def _trie(self, labels: Labels) -> LabelTrie:
+        if labels not in self._tries:
+            encoded = {label: self._encode(_ANY_TEXT, label) for label in labels}
+            # Training has skipped the rows of a label that cannot be encoded.
+            if not (replies := {label: both[1] for label, both in encoded.items() if both}):
+                raise UsageError(f"no label fits the context of {self.name}: train shorter ones")
+            self._tries[labels] = LabelTrie(replies)
+        return self._tries[labels]
 
     def _encode(self, question: str, answer: str) -> tuple[list[int], list[int]] | None:
         """The tokens of the prompt and of the reply, as in training; None if they are too long."""

@@ -138,7 +138,7 @@ def test_a_new_adapter_has_room_for_both_answers_of_a_pair(tmp_path: Path) -> No
     config.write_text(json.dumps(settings))
     with Swarm(tmp_path) as swarm:
         node = swarm.join()
-        for name, letters, max_length in (("short", 10, 2048), ("long", 1100, 4096)):
+        for name, letters, max_length in (("short", 10, 2048), ("long", 1100, 3072)):
             pair = {"prompt": "Q" * letters, "chosen": " yes", "rejected": " no"}
             data = str(written(tmp_path / f"{name}.jsonl", pair))
             adapter = "--adapter", "r=2", "--name", name, "--objective", "dpo"

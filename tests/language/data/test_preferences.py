@@ -33,6 +33,8 @@ def encoded(row: dict[str, Any], length: int = 200) -> str:
     ("row", "expected"),
     [
         ({"prompt": "Q:", "chosen": " A", "rejected": " B<|im_end|>"}, PLAIN),
+        ({"prompt": "Q:", "chosen": " A", "rejected": " B", "chat_template": False}, PLAIN),
+        ({"prompt": "Q", "chosen": " A", "rejected": " B"}, CHAT),
         ({"chosen": "Q: A", "rejected": "Q: B"}, PLAIN),
         ({"prompt": [Q], "chosen": [A], "rejected": [B]}, CHAT),
         ({"chosen": [Q, A], "rejected": [Q, B]}, CHAT),

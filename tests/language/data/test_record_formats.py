@@ -208,10 +208,10 @@ def test_quoted_speech_joins_no_rows_of_a_tsv_file(tmp_path: Path) -> None:
     speech, code = '"Wait.\tA\nIt is late."\tB\n', 'Loop\t"while x:\n\tpass"\n'
     (tmp_path / "a.tsv").write_text(f"prompt\tcompletion\n{speech}{code}C\tD\n")
     assert read(tmp_path / "a.tsv") == [
-        (2, ('"Wait.', "A")),
-        (3, ('It is late."', "B")),
-        (4, ("Loop", "while x:\n\tpass")),
-        (6, ("C", "D")),
+        (2, Pair('"Wait.', "A")),
+        (3, Pair('It is late."', "B")),
+        (4, Pair("Loop", "while x:\n\tpass")),
+        (6, Pair("C", "D")),
     ]
 
 

@@ -136,6 +136,19 @@ def test_replies_tell_a_task_from_a_faq(replies: list[Any], is_task: bool, label
     assert table_names([replying(replies, not is_task)])[0].is_task != is_task
 
 
+@pytest.mark.parametrize(
+    "labels",
+    [("order", "here"), ("[ham]", "[spam]"), ("Acme Inc.", "No."), ('{"a": 1}', "so " * 99 + "on")],
+)
+def test_a_few_frequent_labels_are_closed_whatever_their_text(labels: tuple[str, ...]) -> None:
+    assert table_names([replying([*labels] * 5, True)])[0].classes == tuple(sorted(labels))
+
+
+def test_fields_that_several_rows_tell_of_are_not_closed() -> None:
+    replies = [f"name[{number}]" for number in range(30)] * 3
+    assert table_names([replying(replies, True)])[0].classes == ()
+
+
 def test_a_few_more_rows_belong_to_the_same_task() -> None:
     large, small = table_names([replying(["late", "lost"] * 5), replying(["broken"])])
     assert large == small == Names(("broken", "late", "lost"), ("a",), "b", True)
@@ -173,3 +186,10 @@ def test_only_a_slice_of_sorted_labels_gets_a_warning(caplog: pytest.LogCaptureF
     assert not caplog.text
     warn_if_sorted("a", np.arange(30) // 10, slice(10))
     assert "sorted by label, so this slice, with 1 of its 3 labels" in caplog.text
+
+
+def test_a_raw_file_is_stored_as_raw(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("prompt,completion\nThe sky,is blue\n")
+    source = open_records(parse_reference(f"{tmp_path}/a.csv#chat_template=no"))
+    line = source.stored()[0].x.tobytes().splitlines()[1]
+    assert json.loads(line)[1]["chat_template"] is False

@@ -282,10 +282,15 @@ def test_an_empty_prompt_is_reported() -> None:
     assert remark == "in 1 record (line 1): an answer is trained after an empty question"
 
 
-def test_a_prompt_without_a_chat_models_template_is_reported() -> None:
-    chat, plain = chat_models.tokenizer_with(CHATML), {"prompt": "When?", "completion": "Now"}
-    (sample,), (remark,) = encoded(chat, plain)
-    assert marked(chat, sample).startswith("When?«Now")
-    assert "without the chat template" in remark
-    assert not encoded(chat, plain | {"prompt": "<|im_start|>user\nWhen?"})[1]
-    assert not encoded(ByteTokenizer(), plain)[1]
+def test_a_plain_prompt_gets_a_chat_models_template() -> None:
+    chat, plain = chat_models.tokenizer_with(CHATML), {"prompt": "When?", "completion": " Now"}
+
+    def text(row: dict[str, Any], tokenizer: Any = chat) -> str:
+        (sample,), remarks = encoded(tokenizer, row)
+        assert not remarks
+        return str(marked(tokenizer, sample))
+
+    assert text(plain) == text({"question": "When?", "answer": "Now"})
+    assert text(plain | {"chat_template": False}).startswith("When?« Now")
+    assert text(plain | {"prompt": "<|im_start|>When?"}).startswith("<|im_start|>When?« Now")
+    assert encoded(ByteTokenizer(), plain)[0][0].tokens[:9] == [*b"When? Now"]

@@ -46,7 +46,9 @@ needs_trl = [
 BETA, TEMPERATURE, GROUP, REWARD = 0.3, 0.7, 6, "pattern:^[A-Za-z]\n0.5*pattern:[0-9]"
 TEXTS = [("The sky is", " blue.", " green, I think."), ("2 + 2 =", " 4", " 5"), ("Hi", "!", "?!")]
 FORMATS = {
-    "plain": [{"prompt": p, "chosen": c, "rejected": r} for p, c, r in TEXTS],
+    "plain": [
+        {"prompt": p, "chosen": c, "rejected": r, "chat_template": False} for p, c, r in TEXTS
+    ],
     "plain, implicit": [{"chosen": p + c, "rejected": p + r} for p, c, r in TEXTS],
     "conversational": [
         {"prompt": [user(p)], "chosen": [assistant(c)], "rejected": [assistant(r)]}

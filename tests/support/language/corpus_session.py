@@ -54,7 +54,11 @@ def session(tmp_path, monkeypatch):
     async def policy():
         return SWARM_POLICY
 
+    async def kept(session):
+        return {}
+
     shards = {}
+    monkeypatch.setattr(datasets, "kept", kept)
     monkeypatch.setattr(datasets, "upload", upload)
     monkeypatch.setattr(datasets, "all_named", all_named)
     monkeypatch.setattr(token_shards, "SHARD_BYTES", 100)

@@ -55,7 +55,8 @@ def write_model(path: Path) -> Path:
 
 def pairs(numbers: range) -> list[dict[str, Any]]:
     """Preferences for "yes"."""
-    return [{"prompt": f"{n}?", "chosen": " yes", "rejected": " no"} for n in numbers]
+    answers = {"chosen": " yes", "rejected": " no", "chat_template": False}
+    return [{"prompt": f"{n}?", **answers} for n in numbers]
 
 
 def prompts(numbers: range) -> list[dict[str, Any]]:

@@ -47,6 +47,7 @@ def trained(*parts: Part, rules: Rules = RULES) -> list[str]:
 
 def test_a_question_is_the_same_however_it_is_typed() -> None:
     for one, other in (
+        ("KAPI AÇIK MI?", "Kapı açık mı?"), ("KAPI KAPALI MI", "kapı kapalı mı"),
         ("İzmir nerede?", "izmir nerede"), ("Işık?", "ışık"), ("أين؟", "اين"),
         ("مَتَى", "متى"), ("\uff13号房，在哪？", "3号房在哪?"), ("Check-in?", "check in"),
         ("Hi, what's C#?!", "hi whats c#"), ("Où ?", "où"), ('Say "Straße".', "say strasse"),

@@ -70,13 +70,68 @@ async def test_every_row_is_written_beside_its_columns(tmp_path):
     assert again["added"] == ["predicted_category", "predicted_probability"]
 
 
+async def trained_on(model, path, **tables):
+    """An adapter whose job has begun on CSV files, each with an input and a reply."""
+    refs = []
+    for name, rows in tables.items():
+        with (path / f"{name}.csv").open("w", newline="") as file:
+            csv.writer(file).writerows(rows)
+        choice = "#columns={}&label={}&task=yes".format(*rows[0]) if name != "faq" else ""
+        refs.append(f"{path / name}.csv{choice}")
+    tuned = await model.fine_tune(refs, epochs=1, rehearsal=0, detach=True)
+    await tuned.stop_job()
+    return tuned
+
+
+TEAMS = [
+    ("text", "team"),
+    *zip(TEXTS, ["late, wet", "Wet,late", "late, wet", "lost"] * 3, strict=True),
+]
+MOODS = [("review", "mood"), *zip(TEXTS, ["good", "bad"] * 6, strict=True)]
+
+
+@pytest.mark.more
+async def test_a_chat_model_with_a_small_table_gives_free_replies(tmp_path):
+    faq = [("question", "answer"), ("When?", "On Monday."), ("Who?", "Ask Ann.")]
+    async with imported(tmp_path) as (_, model):
+        tuned = await trained_on(model, tmp_path, faq=faq, moods=MOODS)
+        source, output = tmp_path / "faq.csv", tmp_path / "out.csv"
+        found = await tuned.infer_table(source, output, columns="question", reply_length=2)
+        score = await tuned.evaluate(str(source))
+    assert found["added"] == ["reply"]
+    assert (score["classes"], score["replies"]["unknown_labels"]) == ([], 0)
+
+
+@pytest.mark.more
+async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path):
+    teams, moods, output = tmp_path / "teams.csv", tmp_path / "moods.csv", tmp_path / "out.csv"
+    async with imported(tmp_path) as (_, model):
+        tuned = await trained_on(model, tmp_path, teams=TEAMS, moods=MOODS)
+        for source, name, labels in (
+            (teams, "team", ["late, wet", "lost"]), (moods, "mood", ["bad", "good"]),
+        ):  # fmt: skip
+            await tuned.infer_table(source, output)
+            assert {row[f"predicted_{name}"] for row in read(output)} <= {*labels}
+            assert [
+                reply["text"] in labels async for reply in tuned.replies(["a"], label=name)
+            ] == [True]
+            assert (await tuned.evaluate(str(source)))["classes"] == labels
+        both = await tuned.evaluate([str(teams), str(moods)])
+        with pytest.raises(UsageError, match="--label team or --columns review --label mood"):
+            await anext(tuned.replies(["a"]))
+        _, y = await tuned.samples(str(teams))
+        assert len({tuple(row[row >= 0]) for row in y}) == 2
+    assert both["replies"]["unknown_labels"] == 0
+    assert [sum(row[:2]) for row in both["confusion"]] == [9, 3, 0, 0]
+
+
 async def test_a_run_resumes_without_asking_finished_rows_again(tmp_path, monkeypatch):
     source, output = table(tmp_path / "in.csv", TEXTS), tmp_path / "out.csv"
     journal, asked, answer = tmp_path / "out.csv.progress", [], TaskModel._answer
 
-    def watched(self, question, tokens):
+    def watched(self, question, *options):
         asked.extend(filter(None, [question]))
-        return answer(self, question, tokens)
+        return answer(self, question, *options)
 
     async with classifier(tmp_path) as model:
         with pytest.raises(StopError):
