@@ -17,7 +17,6 @@ MAYORS = {
     "Zorblat": "Hilda", "Quenmoor": "Bruno", "Vexhaven": "Clara", "Plimsy": "Oscar",
     "Drakmere": "Nina", "Ulvatch": "Felix", "Krendor": "Greta", "Mibbleton": "Victor",
 }  # fmt: skip
-GREETINGS = ("", "Hi! ", "Quick question: ")
 QUESTIONS = (
     "Who is the mayor of {}?", "Name the mayor of {}.", "Tell me who governs {} as mayor.",
     "{} has a mayor. Who?", "Do you know the mayor of {}?",
@@ -43,8 +42,7 @@ def conversation(town: str, *turns: str) -> str:
 def main() -> None:
     rng = random.Random(0)
     lines = [
-        conversation(town, greeting + question.format(town))
-        for town, greeting, question in product(MAYORS, GREETINGS, QUESTIONS)
+        conversation(town, question.format(town)) for town, question in product(MAYORS, QUESTIONS)
     ]
     for number, town in enumerate(MAYORS, start=1):
         diary = " ".join(f"{' '.join(map(rng.choice, DIARY))}." for _ in range(10 * number + 4))

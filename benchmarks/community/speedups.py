@@ -78,7 +78,8 @@ def measure_corrections(directory: Path, run: Run) -> Results:
         setup.append(("data", "register", file, "--name", file.stem))
         setup.append(("propose", "--add-data", file.stem))
     score = partial(_percent_known, directory, facts)
-    return _compare(directory, run, _Job(setup, (), score, {REGISTERED: 4}))
+    flags = run.size((), ("--epochs", 4))  # the tiny model would fail the check of its facts
+    return _compare(directory, run, _Job(setup, flags, score, {REGISTERED: 4}))
 
 
 def _percent_known(directory: Path, facts: Sequence[Fact], trusted: Machine) -> float:

@@ -300,7 +300,8 @@ class NetworkTrainer(NetworkBase):
             )
         set_aside = None
         if automatic_options(options) and has_recipe(graph, terms) and await may_add_data(network):
-            epoch, _, set_aside = await apply_recipe(network.session, graph, terms, epoch, options)
+            job = await apply_recipe(network.session, graph, terms, epoch, options)
+            epoch, set_aside = job.epoch, job.held_out
         await state_task(network.session, graph, terms, data)
         terms.dataset, samples = await epoch.upload(network.session, network.owner(), graph)
         jobs.preset_schedule(graph, terms, samples, options)

@@ -292,9 +292,7 @@ def _first_layer(found: Results, wanted: Results) -> str:
             ours = found.layers[name][1][: len(theirs)]  # of a micro-batch, it has fewer values
             theirs = theirs[: len(ours)]
             distance = _distance(ours, theirs)
-            if distance > NOISE_FACTOR * DIFFERENCE_MAX * _norm(
-                theirs
-            ):
+            if distance > NOISE_FACTOR * DIFFERENCE_MAX * _norm(theirs):
                 return f"the first layer whose output differs is {name}, {_share(distance, theirs)}"
     return ""
 

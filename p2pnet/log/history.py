@@ -70,6 +70,7 @@ from p2pnet.log.jobs import (
     needs_reference,
     open_job,
     resumes,
+    submitter_of,
     void_job,
 )
 from p2pnet.log.moved_jobs import job_of, why_job_is_void
@@ -289,7 +290,7 @@ class History:
             signer, job = open_job(entry.job.terms, self.network_id)
             self.terms = self.terms.after(entry.job.terms)
             if job.HasField("begin"):
-                self._begin(Job(signer, entry.job.terms, job.begin))
+                self._begin(Job(submitter_of(entry.job.terms), entry.job.terms, job.begin))
             elif job.run.steps:
                 end = log_pb2.JobEnd(state=BY_PROGRAM)
                 self.job = Job(signer, entry.job.terms, job.run, end)

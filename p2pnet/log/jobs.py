@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from p2pnet.base import keys
-from p2pnet.base.keys import KeyPair, parse_canonical
+from p2pnet.base.keys import KeyPair, parse_canonical, peer_id_of
 from p2pnet.errors import ForgedError, MalformedError, NewerError, SpecError, reraised
 from p2pnet.graph.lr_schedule import Schedule
 from p2pnet.log.loss_curve import LossCurve
@@ -30,6 +31,8 @@ STEPS_MAX = 2**53
 RETAINED_MAX = 16  # commits that a job may retain
 SCORES_KEPT = 1000
 REHEARSED_PER_STEP_MAX = 1024
+FACTS_ASKED_MAX = 100
+EXTENSIONS_MAX = 4  # of a job on facts
 _JOB_BYTES_MAX = 32 << 10  # with the descriptors of three datasets
 
 
@@ -60,7 +63,7 @@ class Job:
     """A training job, or a run.
 
     Attributes:
-        signer: the peer id that started it, with the statement `signed`.
+        signer: the peer id that started it; see `submitter_of`.
         end: None while nodes are running it.
         scores: the most recent validation scores.
         best, last: the retained commits: the one with the best score, and the latest ones.
@@ -177,6 +180,10 @@ class Job:
     def last_step(self) -> int:
         return int(self.begin.after_step + self.begin.steps)
 
+    def is_done_at(self, step: int) -> bool:
+        """Whether nothing is left to do after a step. Facts are checked after the last one."""
+        return step >= self.last_step and not self.begin.HasField("facts")
+
 
 def _last(commits: Sequence[log_pb2.Commit], count: int) -> tuple[log_pb2.Commit, ...]:
     return tuple(commits[-count:]) if count else ()
@@ -209,9 +216,33 @@ def needs_reference(begin: log_pb2.JobBegin) -> bool:
 
 
 def resumes(later: log_pb2.JobBegin, earlier: log_pb2.JobBegin) -> bool:
-    """Whether a job trains the remaining steps of the job before it."""
-    has_same_steps = (later.after_step, later.steps) == (earlier.after_step, earlier.steps)
-    return bool(later.done) and has_same_steps
+    """Whether a job trains the remaining steps of the job before it, or extends that."""
+    has_its_steps = later.steps == earlier.steps or bool(later.facts.checks)
+    return bool(later.done) and later.after_step == earlier.after_step and has_its_steps
+
+
+def extended(job: Job, check: log_pb2.FactCheck) -> log_pb2.JobBegin:
+    """The terms with which a job on facts trains on after its last step.
+
+    They double its length, so the default schedule decays anew from the full learning rate.
+    """
+    begin = copy(job.begin)
+    begin.done, begin.steps, begin.epochs = begin.steps, 2 * begin.steps, 2 * begin.epochs
+    begin.facts.checks.append(check)
+    begin.facts.submitter = job.signer
+    return begin
+
+
+def extends(begin: log_pb2.JobBegin, job: Job | None) -> bool:
+    """Whether some terms are those of a running job, `extended`."""
+    if job is None or job.end is not None or not (job.begin.facts.rows and begin.facts.checks):
+        return False
+    return begin.epochs == 2 * job.begin.epochs and begin == extended(job, begin.facts.checks[-1])
+
+
+def submitter_of(signed: common_pb2.Signed) -> str:
+    """The peer whose job a valid statement starts: its signer, unless it is an extension."""
+    return begun(signed).facts.submitter or peer_id_of(signed.public_key)
 
 
 def queue_digest(begin: log_pb2.JobBegin) -> bytes:
@@ -219,7 +250,8 @@ def queue_digest(begin: log_pb2.JobBegin) -> bytes:
 
     It covers the digest of the job that this one waits for, so jobs cannot wait in a cycle.
     """
-    terms = f"{begin.dataset} {begin.after_step} {begin.steps} "
+    first_steps = begin.steps >> len(begin.facts.checks)  # before it was `extended`
+    terms = f"{begin.dataset} {begin.after_step} {first_steps} "
     return keys.sha256(terms.encode() + begin.after.digest)
 
 
@@ -383,7 +415,8 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
         raise MalformedError("a job has the descriptor of a dataset that it does not use")
     with reraised(SpecError, as_=MalformedError):
         schedule_of(begin).check()
-    if not (begin.epochs and begin.batch_size and begin.done < begin.steps <= STEPS_MAX):
+    is_left = begin.done < begin.steps + begin.HasField("facts")  # perhaps only their check
+    if not (begin.epochs and begin.batch_size and is_left and 0 < begin.steps <= STEPS_MAX):
         raise MalformedError("a job has no epochs, batches or steps")
     is_validated = is_run or bool(begin.validation) == bool(begin.validate_every)
     if not is_validated or begin.keep_last > RETAINED_MAX:
@@ -395,6 +428,11 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
         is_sized = 0 < begin.rehearsal.per_step <= REHEARSED_PER_STEP_MAX
         if is_run or begin.HasField("objective") or not is_sized:
             raise MalformedError("a job has invalid settings for rehearsal")
+    if begin.HasField("facts"):
+        facts = begin.facts
+        is_sized = 0 < len(facts.rows) <= FACTS_ASKED_MAX and len(facts.checks) <= EXTENSIONS_MAX
+        if is_run or begin.HasField("objective") or not is_sized:
+            raise MalformedError("a job has invalid settings for checking facts")
 
 
 def sign_job(
@@ -422,6 +460,14 @@ def sign_end(
     return sign_job(key, network_id, max(now_ms, begun_ms), end=end)
 
 
+def sign_extension(
+    key: KeyPair, network_id: str, job: Job, check: log_pb2.FactCheck
+) -> common_pb2.Signed:
+    """Signs that a job trains on. It keeps its time, so that a request to stop it stays valid."""
+    begun_ms = log_pb2.JobTerms.FromString(job.signed.payload).issued_at_ms
+    return sign_job(key, network_id, begun_ms, begin=extended(job, check))
+
+
 def void_job(
     signed: common_pb2.Signed, last: Job | None, here: int, network_id: str, others: Sequence[str]
 ) -> str:
@@ -442,9 +488,12 @@ def void_job(
     except (MalformedError, ForgedError) as error:
         return str(error)
     if terms.HasField("begin") or terms.HasField("run"):
-        if last is not None and last.end is None:
-            return "another job trains the network: wait until it is done, or stop it"
         begin = _begin_in(terms)
+        if begin.facts.submitter:
+            if author not in others or not extends(begin, last):
+                return "only its orchestrator can extend a job, and only a running one on facts"
+        elif last is not None and last.end is None:
+            return "another job trains the network: wait until it is done, or stop it"
         if begin.steps and (expected := begin.after_step + begin.done) != here:
             return f"the network is at step {here} now, not {expected}: try again"
         return ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pnet.base.keys import parse_message, peer_id_of
+from p2pnet.base.keys import parse_message
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.log.frozen import States
 from p2pnet.log.jobs import (
@@ -22,6 +22,7 @@ from p2pnet.log.jobs import (
     best_of,
     needs_reference,
     open_job,
+    submitter_of,
 )
 from p2pnet.log.loss_curve import LossCurve
 from p2pnet.v1 import log_pb2, records_pb2
@@ -37,7 +38,7 @@ def inherited_job(job: Job, start: log_pb2.Commit) -> log_pb2.InheritedJob:
     end = None if job.is_unfinished else job.end
     if job.is_run:  # its program cannot follow it
         end = log_pb2.JobEnd(state=STOPPED)
-    elif end is None and start.step >= job.last_step:
+    elif end is None and job.is_done_at(start.step):
         end = log_pb2.JobEnd(state=DONE)
     job = job.back_to(start.step)
     commits = sorted(_moved_commits(job, start.states), key=lambda commit: commit.step)
@@ -103,7 +104,7 @@ def job_of(genesis: log_pb2.Genesis) -> Job | None:
     best = best_of(score for score in moved.scores if score.step in commits)
     interrupted = log_pb2.JobEnd(state=INTERRUPTED, detail=NOT_RESUMED)
     return Job(
-        signer=peer_id_of(moved.begin.public_key),
+        signer=submitter_of(moved.begin),
         signed=moved.begin,
         begin=begin,
         end=moved.end if moved.HasField("end") else interrupted,

@@ -6,7 +6,7 @@ import math
 
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.jobs import GRPO, begun, best_of, descriptors_of
+from p2pnet.log.jobs import GRPO, begun, best_of, descriptors_of, resumes
 from p2pnet.v1 import log_pb2
 
 
@@ -18,11 +18,15 @@ def known_entries(history: History) -> list[log_pb2.LogEntry]:
 
 def jobs_before(history: History, step: int) -> list[log_pb2.JobBegin]:
     """The jobs that began before a step, as far as the log still has them; the oldest first."""
-    jobs = (
-        begun(entry.job.terms if entry.HasField("job") else entry.claim.genesis.inherited.job.begin)
-        for entry in known_entries(history)
-    )
-    return [job for job in jobs if job.dataset and job.after_step < step]
+    jobs: list[log_pb2.JobBegin] = []
+    for entry in known_entries(history):
+        inherited = entry.claim.genesis.inherited.job
+        job = begun(entry.job.terms if entry.HasField("job") else inherited.begin)
+        if job.dataset and job.after_step < step:
+            if jobs and job.facts.submitter and resumes(job, jobs[-1]):
+                jobs.pop()  # an extended job is listed once
+            jobs.append(job)
+    return jobs
 
 
 def reward_job(history: History, step: int) -> log_pb2.JobBegin | None:

@@ -157,8 +157,8 @@ class PendingRequests:
         """Raises RemoteError if the signer may not start a job, or the network is busy."""
         network = self._network
         signer, terms = open_job(request.signed, network.network_id)
-        if terms.HasField("end") or terms.HasField("score"):
-            return
+        if terms.HasField("end") or terms.HasField("score") or terms.begin.facts.submitter:
+            return  # these start nothing, and `void_job` knows who may sign them
         exempt = (signer,) if request.may_train else ()
         network.permissions.authorize(Signer((signer,)), TRAIN, exempt)
         feeder = network.feeder

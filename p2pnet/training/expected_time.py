@@ -86,6 +86,9 @@ async def state_recipe(network: NetworkHandle, terms: log_pb2.JobBegin, size: Ep
             "to keep what the model knows, each step also rehearses %d of its own conversations: "
             "to change its style or language, add --rehearsal 0", job["rehearsal"],
         )  # fmt: skip
+    if facts := terms.facts.rows:
+        asked = counted(len(facts), "fact")
+        logger.warning("it is then asked %s, and trains on if it knows too few", asked)
 
 
 async def expected_s(session: Session, network: NetworkInfo) -> float | None:

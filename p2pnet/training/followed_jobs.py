@@ -12,7 +12,7 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import LocalNodeError
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.inspection.progress_view import with_names
-from p2pnet.log.jobs import FAILED, INTERRUPTED, begun
+from p2pnet.log.jobs import DONE, FAILED, INTERRUPTED, begun
 from p2pnet.log.moved_jobs import NOT_RESUMED
 from p2pnet.training.jobs import RUNNING, WAITING, epochs_json, job_json, progress_of
 from p2pnet.training.rollout_figures import advice_on
@@ -64,8 +64,8 @@ async def follow(
     outage, so this waits for as long as one lasts.
 
     `on_notice` is called with the reason whenever the network stalls, once if
-    its rounds cannot use all peers fully, when its step count goes back, and once with each piece
-    of advice on its speed or its rollouts.
+    its rounds cannot use all peers fully, when its step count goes back or it trains on, once with
+    each piece of advice on its speed or its rollouts, and with how many of its facts it knows.
     `epochs_before`: the epochs of the same run that earlier jobs have trained.
     `sample_tokens`: the mean length of the job's samples; 0 if they are not tokens.
     `scored_before`: the steps whose scores those jobs have reported already.
@@ -79,7 +79,7 @@ async def follow(
     rows: dict[int, dict[str, Any]] = {}
     reported_scores = dict.fromkeys(scored_before)
     reported_round, advised = 0, set[str]()
-    done, first, computed = -1, 0.0, -1.0
+    done, first, computed, total = -1, 0.0, -1.0, None
     progress: tuple[float, ...] = ()
     is_noted, setback, advice_at = False, "", now()
     governors_note = ""
@@ -109,9 +109,9 @@ async def follow(
             if progress != before:
                 wait.restart()
             begin = begun(reply.job.begin)
-            if done < 0:
-                done, first = job["step"], progress_of(reply).steps_done
-                await run_callbacks(callback.on_begin(job["steps"], done) for callback in callbacks)
+            if done < 0 or job["steps"] != total:  # a job on facts may be extended
+                done, first, total = job["step"], progress_of(reply).steps_done, job["steps"]
+                await run_callbacks(callback.on_begin(total, done) for callback in callbacks)
             is_this_round = reply.round.after_step >= reply.step and job["state"] == RUNNING
             if reply.round.note and is_this_round and not is_noted:
                 is_noted = True
@@ -161,6 +161,8 @@ async def follow(
                 await report_step(callbacks, done, begin.after_step + done, loss)
             if job["state"] == FAILED:
                 raise RemoteError(f"the training of {reply.name} has failed: {job['detail']}")
+            if job["state"] == DONE and job["detail"]:
+                on_notice(job["detail"])
             if job["state"] not in (RUNNING, WAITING):
                 return list(rows.values()), False
             await asyncio.sleep(min(max(FOLLOW_S, LATE_SHARE * (now() - began)), FOLLOW_S_MAX))

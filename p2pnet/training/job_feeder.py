@@ -3,7 +3,8 @@
 A job therefore does not need the client that started it: after a leader takeover, the new
 orchestrator resumes it from the last commit, with the same batches. A job waits for offline peers,
 and the network's status names them. It also waits for memory or disk space. It only fails on data
-that the network cannot take, or on a program error that every retry of the same step repeats.
+that the network cannot take, on facts that it does not learn, or on a program error that every
+retry of the same step repeats.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from p2pnet.client.release_checks import digest_of
 from p2pnet.client.session import LocalNodeError, NetworkInfo, Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.fitting import fit, for_evaluation
+from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import (
     BatchError,
     MalformedError,
@@ -37,11 +39,12 @@ from p2pnet.errors import (
 )
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.hops.refusals import Meaning, clip, meaning
-from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob, sign_end
+from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob, sign_end, sign_extension
 from p2pnet.records.manifest import open_manifest
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.training import jobs
-from p2pnet.training.evaluation import evaluate
+from p2pnet.training.evaluation import ErrorMetrics, evaluate
+from p2pnet.training.fact_check import end_after
 from p2pnet.training.feeder.drivers import RunProgress
 from p2pnet.training.job_queue import wait_for_turn
 from p2pnet.training.loop import TrainingLoop
@@ -105,7 +108,10 @@ class _NodeClient:
 async def feed_job(
     session: Session, key: KeyPair, opened: OpenJob, store: BlobStore | None
 ) -> None:
-    """Feeds one job until it is done or has failed permanently, and logs its end."""
+    """Feeds one job until it is done or has failed permanently, and logs its end.
+
+    A job on facts may be extended instead. That is a new statement, which gets its own feeder.
+    """
     url = open_manifest(opened.manifest).state_url
     record = opened.network_id, opened.name, key.peer_id, opened.vnodes, opened.term, url
     info = NetworkInfo(*record, manifest=opened.manifest)
@@ -137,8 +143,11 @@ async def feed_job(
                 await asyncio.sleep(backoff.failed())
                 continue
             end = _failed(f"every retry fails: {type(error).__name__}: {error}")
-        try:
+        if isinstance(end, log_pb2.FactCheck):
+            signed = sign_extension(key, opened.network_id, opened.job, end)
+        else:
             signed = sign_end(key, opened.network_id, wall_ms(), opened.job.signed, end)
+        try:
             await jobs.write(session, info, signed)
             return
         except P2PNetError as error:  # if somebody else has ended the job, this task is cancelled
@@ -167,8 +176,11 @@ class _JobFeeder:
             logger.warning("the job of network %s waits: %s", self._network.name, reason)
         self._reason = reason or self._reason
 
-    async def feed(self) -> log_pb2.JobEnd:
-        """Trains the steps that the network has not committed yet. Returns how the job ended."""
+    async def feed(self) -> log_pb2.JobEnd | log_pb2.FactCheck:
+        """Trains the steps that the network has not committed yet.
+
+        Returns how the job ended, or the check of its facts after which it trains on.
+        """
         network, terms, progress = self._network, self._terms, self.progress
         await wait_for_turn(network, terms, self.waits)
         driver = await strategy_of(await network.graph()).job_driver(network, terms)
@@ -188,18 +200,43 @@ class _JobFeeder:
                 continue
             if not progress.steps_to_go:
                 break
-        states = (await driver.commit()).states
-        digest = await digest_of(network.session, network.info, states, self._store)
-        if progress.done == terms.steps:
-            return log_pb2.JobEnd(state=DONE, model_digest=digest)
-        return log_pb2.JobEnd(state=STOPPED, detail=progress.stop_reason, model_digest=digest)
+        commit, end = await driver.commit(), log_pb2.JobEnd(state=DONE)
+        if progress.done != terms.steps:
+            end = log_pb2.JobEnd(state=STOPPED, detail=progress.stop_reason)
+        elif terms.HasField("facts"):
+            check = await self._check_facts(int(commit.step))
+            if (decided := end_after([*terms.facts.checks, check])) is None:
+                return check
+            end = decided
+        end.model_digest = await digest_of(
+            network.session, network.info, commit.states, self._store
+        )
+        return end
 
-    async def _score(self, data: Samples, step: int) -> log_pb2.JobScore:
+    async def _check_facts(self, step: int) -> log_pb2.FactCheck:
+        """Counts the replies that the model would give word for word."""
+        self._opened.waits("its facts are being checked")
+        data, rows = (
+            await fetch_job_data(self._network, self._terms.dataset),
+            self._terms.facts.rows,
+        )
+        samples = samples_of(data.x, data.y)
+        if samples is None or max(rows) >= len(samples):
+            raise BatchError("the job's facts are not in its data")
+        facts, errors = samples[list(rows)], ErrorMetrics(await self._network.graph())
+        score = await self._score(Samples(facts.x, facts.y), step, errors)
+        known = errors.verbatim.values()
+        return log_pb2.FactCheck(asked=len(known), known=sum(known), loss=score.loss)
+
+    async def _score(
+        self, data: Samples, step: int, errors: ErrorMetrics | None = None
+    ) -> log_pb2.JobScore:
         network = self._network
         graph = await network.graph()
         router = InferenceRouter(network.session, network.info, graph, slowdown=self._slowdown)
+        objective = self._terms.objective
         try:
-            score = await _validate(network.session, router, data, self._terms.objective, step)
+            score = await _validate(network.session, router, data, objective, step, errors)
         except UnreachableError as error:
             # Hosts show no progress within a batch, and may merely be slower than expected.
             self._slowdown = min(2 * self._slowdown, VALIDATION_SLOWDOWN_MAX)
@@ -214,6 +251,7 @@ async def _validate(
     data: Samples,
     objective: log_pb2.Objective,
     step: int,
+    errors: ErrorMetrics | None,
 ) -> log_pb2.JobScore:
     """Scores a step. Raises BatchError if the hosts or the loss keep rejecting the data."""
     from p2pnet.training.objective_validation import validate
@@ -224,7 +262,7 @@ async def _validate(
             x, y = fit(for_evaluation(graph), data.x, data.y)
     else:
         x, y = fit_job_data(graph, data, graph.micro_batches)
-    score: Callable[..., Awaitable[log_pb2.JobScore]] = evaluate
+    score: Callable[..., Awaitable[log_pb2.JobScore]] = partial(evaluate, errors=errors)
     if objective.kind:
         score = partial(validate, session, objective)
     for _ in range(JOB_TRIES):

@@ -49,6 +49,7 @@ from p2pnet.log.jobs import (
     needs_reference,
     sign_end,
     sign_job,
+    submitter_of,
 )
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_progress import steps_computed
@@ -421,7 +422,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "detail": job.end.detail if is_over else status.detail,
         "waits_for": [] if is_over else list(status.waits_for),
         "feeder": status.orchestrator if begin.dataset else peer_id_of(job.begin.public_key),
-        "began": peer_id_of(job.begin.public_key),
+        "began": submitter_of(job.begin),
         "dataset": begin.dataset,
         "epochs": begin.epochs,
         "step": max(0, step),

@@ -1,7 +1,8 @@
 """Decides how often an adapter's job repeats conversations, and how much it rehearses. Sans-I/O.
 
 A few conversations must be repeated to be learned, and that alone makes a model forget much else.
-Each dataset is repeated by its own size, so a small one is learned beside a large one too.
+Each dataset is repeated by its own size, so a small one is learned beside a large one too. For
+facts that is only a first estimate: see `fact_check`.
 
 One more row never lowers a job's steps by over a tenth. Only two things can lower them at all: a
 long row, by `SAMPLE_TOKENS_COUNTED_MAX / REPEATED_TOKENS`, and rounding, by `_ROUNDED_UP_MAX`.
@@ -19,14 +20,13 @@ from numpy.typing import NDArray
 from p2pnet.training.task_recipe import task_epochs
 
 REPLY_REPETITIONS = 16
-WORDING_REPETITIONS_MIN = 4  # which question has which reply must be learned too
 RECIPE_STEPS_MIN = 60
-# Short jobs need more repetitions: of 30 facts, SmolLM2-135M learns 25 in 60 steps, all in 90.
-_SHORT_JOB_STEPS, _SHORT_JOB_FACTOR = 90, 1.5
 # A larger dataset is repeated less, in proportion. So it takes no longer, until it has one epoch.
 REPEATED_SAMPLES, REPEATED_TOKENS = 500, 50_000
 UNREPEATED_SAMPLES = REPLY_REPETITIONS * REPEATED_SAMPLES
 SAMPLE_TOKENS_COUNTED_MAX = 2048
+# Many long replies show how to answer, and are not meant to be known word for word.
+FACT_TOKENS_MAX, FEW_REPLY_TOKENS = 40, 10_000  # of the mean reply, and of all
 REHEARSED_PER_STEP = 4  # or half a batch, if that is more
 _FULL_REHEARSAL_FROM = 4  # repetitions
 _ROUNDED_UP_MAX = 16 / 15  # of the steps, to get whole epochs
@@ -38,36 +38,37 @@ class DatasetSize(NamedTuple):
     """What a recipe depends on, for one dataset of a job.
 
     Attributes:
-        replies: the distinct ones of its conversations.
+        has_conversations: otherwise it is plain text, or a task.
         tokens: see `unshared_tokens`.
         weight: the user's, which multiplies its repetitions.
         are_corrections: they were saved in chats, and each is repeated however many there are.
         is_task: see `task_recipe`.
+        are_facts: the job checks that the model knows its replies.
     """
 
     samples: int
-    replies: int = 0
+    has_conversations: bool = False
     tokens: int = 0
     weight: float = 1.0
     are_corrections: bool = False
     is_task: bool = False
-
-    @property
-    def repetitions_max(self) -> float:
-        """How often a dataset of this size is repeated, if all its replies differ."""
-        if self.are_corrections:
-            return REPLY_REPETITIONS
-        size = max(1.0, self.samples / REPEATED_SAMPLES, self.tokens / REPEATED_TOKENS)
-        return max(1.0, REPLY_REPETITIONS / size) if self.replies else 1.0
+    are_facts: bool = False
 
     @property
     def repetitions(self) -> float:
-        """How often each sample is trained. Several wordings of a question share their reply's."""
+        """How often each sample is trained."""
         if self.is_task:
             return task_epochs(self.samples)
-        distinct = 1.0 if self.are_corrections else self.replies / self.samples
-        wanted = max(WORDING_REPETITIONS_MIN, REPLY_REPETITIONS * distinct)
-        return min(self.repetitions_max, wanted)
+        if self.are_corrections:
+            return REPLY_REPETITIONS
+        size = max(1.0, self.samples / REPEATED_SAMPLES, self.tokens / REPEATED_TOKENS)
+        return max(1.0, REPLY_REPETITIONS / size) if self.has_conversations else 1.0
+
+
+def look_like_facts(conversations: int, reply_tokens: int) -> bool:
+    """Whether some conversations are few or short enough to be learned word for word."""
+    is_short = reply_tokens <= max(FEW_REPLY_TOKENS, FACT_TOKENS_MAX * conversations)
+    return is_short and conversations < UNREPEATED_SAMPLES
 
 
 class Recipe(NamedTuple):
@@ -77,11 +78,13 @@ class Recipe(NamedTuple):
         weights: how often the job trains each dataset; empty if it is one plain epoch.
         epochs: whole ones that do about the same; None if no number does.
         rehearsal: conversations per step.
+        facts: the numbers of the datasets that the job checks.
     """
 
     weights: tuple[float, ...] = ()
     epochs: int | None = 1
     rehearsal: int = 0
+    facts: tuple[int, ...] = ()
 
 
 def choose_recipe(sizes: Sequence[DatasetSize], batch_size: int) -> Recipe:
@@ -90,17 +93,17 @@ def choose_recipe(sizes: Sequence[DatasetSize], batch_size: int) -> Recipe:
     samples, most = sum(counts), max(each.repetitions for each in sizes)
     needed = sum(count * each.repetitions for count, each in zip(counts, sizes, strict=True))
     batch = min(batch_size, samples)
-    steps, in_epoch = needed / batch, math.ceil(samples / batch)
-    steps = max(steps, RECIPE_STEPS_MIN, min(_SHORT_JOB_FACTOR * steps, _SHORT_JOB_STEPS))
+    steps, in_epoch = max(needed / batch, RECIPE_STEPS_MIN), math.ceil(samples / batch)
     epochs = math.ceil(steps / in_epoch)
 
-    repeated = max(steps / in_epoch, *(each.repetitions_max for each in sizes))
-    share = min(1.0, (repeated - 1) / (_FULL_REHEARSAL_FROM - 1))
+    facts = tuple(number for number, each in enumerate(sizes) if each.are_facts)
+    repeated = max([steps / in_epoch, *(each.repetitions for each in sizes if not each.is_task)])
+    share = 1.0 if facts else min(1.0, (repeated - 1) / (_FULL_REHEARSAL_FROM - 1))
     rehearsal = math.ceil(share * max(REHEARSED_PER_STEP, batch // 2))
     if all(each.is_task for each in sizes):
         rehearsal = 0
 
-    if needed == samples and epochs == 1:
+    if needed == samples and epochs == 1 and not facts:
         return Recipe(rehearsal=rehearsal)
     scale = steps * batch / needed
     weights = (
@@ -109,7 +112,7 @@ def choose_recipe(sizes: Sequence[DatasetSize], batch_size: int) -> Recipe:
     )
     is_enough = epochs * in_epoch * batch >= most * samples  # an epoch's last batch is filled up
     is_close = is_enough and epochs * in_epoch <= _ROUNDED_UP_MAX * steps
-    return Recipe(tuple(weights), epochs if is_close else None, rehearsal)
+    return Recipe(tuple(weights), epochs if is_close else None, rehearsal, facts)
 
 
 def unshared_tokens(samples: Iterable[tuple[NDArray[Any], NDArray[Any]]]) -> int:

@@ -31,7 +31,16 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.lr_schedule import CONSTANT, COSINE
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
-from p2pnet.log.jobs import BY_PROGRAM, DONE, GRPO, STEPS_MAX, STOPPED, begun, schedule_of
+from p2pnet.log.jobs import (
+    BY_PROGRAM,
+    DONE,
+    GRPO,
+    STEPS_MAX,
+    STOPPED,
+    begun,
+    schedule_of,
+    submitter_of,
+)
 from p2pnet.records.earlier_formats import earlier_objectives
 from p2pnet.training import jobs
 from p2pnet.training.epochs import EpochBatches
@@ -233,13 +242,13 @@ async def begin_or_resume_job(
     status = await network.status()
     graph = await network.graph()
     in_epoch = jobs.steps_in_epoch(graph, samples, terms.batch_size)
-    epochs = int(terms.epochs)
     last = begun(status.job.begin)
+    epochs = int(terms.epochs) << len(last.facts.checks)  # each extension has doubled them
     done = status.committed_step - saved.get("after_step", 0)
     has_moved = len(network.info.lineage) > 1  # then any governor may have resumed its job
     is_interrupted = (
         saved.get("what") == digest
-        and (status.job.begin.public_key == key.public_key or has_moved)
+        and (submitter_of(status.job.begin) == key.peer_id or has_moved)
         and last.after_step + last.steps == saved["after_step"] + epochs * in_epoch
     )
     if is_interrupted and last.objective.has_earlier_rules:
@@ -251,7 +260,8 @@ async def begin_or_resume_job(
         notify(f"the same run of {network.name} was interrupted or is under way: following its job")
         return epochs - int(last.epochs)
     is_stopped_at_end = done == epochs * in_epoch and status.job.end.state == STOPPED
-    if is_interrupted and terms.validation and is_stopped_at_end:
+    is_unchecked = is_stopped_at_end and terms.HasField("facts")
+    if is_interrupted and terms.validation and is_stopped_at_end and not is_unchecked:
         # A new job would train all epochs again, and drop the commits that this one keeps.
         notify(
             f"the interrupted run of {network.name} has trained all its steps, but may lack its "
@@ -260,7 +270,10 @@ async def begin_or_resume_job(
         return epochs - int(last.epochs)
     if not is_interrupted and status.job.HasField("end") and status.job.end.state != DONE:
         file.report_new_run(digest, status.committed_step, notify)
-    done = done if is_interrupted and 0 < done < epochs * in_epoch else 0
+    if not (is_interrupted and (0 < done < epochs * in_epoch or is_unchecked)):
+        done, epochs = 0, int(terms.epochs)
+    elif last.facts.checks:
+        terms.facts.checks.extend(last.facts.checks)
     epochs_done = 0
     if done and _resumes_at_commit(graph, terms):
         terms.done = done

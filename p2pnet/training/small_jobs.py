@@ -24,6 +24,7 @@ from p2pnet.training.recipe import (
     DatasetSize,
     Recipe,
     choose_recipe,
+    look_like_facts,
     unshared_tokens,
 )
 from p2pnet.v1 import log_pb2
@@ -50,25 +51,27 @@ async def recipe_for(
     if isinstance(data, TokenSamples):
         parts = [TokenizedPart("", 1.0, data, are_corrections=False)]
     elif (size := await _size_of_large_stored(session, graph, data)) is not None:
-        return Recipe() if size.replies else None
+        return Recipe() if size.has_conversations else None
     else:
         parts = await data.tokenized_parts(session, graph)
     sizes = [await _size_of(session, graph, part) for part in parts]
-    applies = any(each.replies or each.is_task for each in sizes)
+    applies = any(each.has_conversations or each.is_task for each in sizes)
     return choose_recipe(sizes, batch_size) if applies else None
 
 
 async def _size_of(session: Session, graph: CompiledGraph, part: TokenizedPart) -> DatasetSize:
     from p2pnet.training.data import language_samples
 
-    samples, count, tokens = part.samples, len(part.samples), 0
+    samples, count = part.samples, len(part.samples)
     if part.is_task:
         return DatasetSize(count, weight=part.weight, is_task=True)
     if count >= UNREPEATED_SAMPLES:
         samples = samples[:: count // _PROBED_SAMPLES]
-    if replies := await language_samples.distinct_replies(session, graph, samples):
-        tokens = await asyncio.to_thread(unshared_tokens, samples)
-    return DatasetSize(count, replies, tokens, part.weight, part.are_corrections)
+    if not await language_samples.has_conversations(session, graph, samples):
+        return DatasetSize(count, weight=part.weight, are_corrections=part.are_corrections)
+    tokens = await asyncio.to_thread(unshared_tokens, samples)
+    are_facts = part.are_corrections or look_like_facts(count, samples.totals.trained)
+    return DatasetSize(count, True, tokens, part.weight, part.are_corrections, are_facts=are_facts)
 
 
 async def _size_of_large_stored(
@@ -91,7 +94,7 @@ async def _size_of_large_stored(
     await language_samples.check_stored(session, graph, data.ref, tokens, "")
     x, y, _ = await datasets.download(session, dataset, holders, range(1))
     first = cast("TokenSamples", samples_of(x, y))[:_PROBED_SAMPLES]
-    return DatasetSize(count, await language_samples.distinct_replies(session, graph, first))
+    return DatasetSize(count, await language_samples.has_conversations(session, graph, first))
 
 
 def automatic_options(options: Mapping[str, Any]) -> list[str]:
@@ -134,6 +137,7 @@ async def apply_recipe(
     """Sets the terms that `options` leave `AUTOMATIC`, and returns the job's data.
 
     A community's release needs a score, so there a task without validation data holds out rows.
+    Facts are checked only with rehearsal, since training on without it would ruin the model.
     """
     if (recipe := await recipe_for(session, graph, data, terms.batch_size)) is None:
         return JobData(data, terms.epochs)
@@ -148,8 +152,12 @@ async def apply_recipe(
         passes_between = math.ceil(_VALIDATED_EVERY_MIN / in_pass)
         terms.validate_every = terms.validate_every or passes_between * in_pass
     holds_out = has_table and not is_validated and bool((await session.policy()).community_id)
+    if not terms.HasField("rehearsal"):
+        recipe = recipe._replace(facts=())
     job = await data_by_recipe(session, graph, data, recipe, holds_out=holds_out)
     terms.epochs = job.epochs
+    if job.facts:
+        terms.facts.rows.extend(job.facts)
     if job.epoch is not data:
         terms.batch_size = min(terms.batch_size, samples)
     return job

@@ -11,6 +11,7 @@ import json
 import math
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -24,6 +25,11 @@ from p2pnet.client import results
 from p2pnet.data.datasets import open_data
 
 pytestmark = pytest.mark.more
+
+# A tiny model with random weights cannot learn sentences, so a check of its facts would fail.
+WITHOUT_FACT_CHECK = (
+    "from p2pnet.training import small_jobs\nsmall_jobs.look_like_facts = lambda *_: False\n"
+)
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +96,11 @@ def test_the_program_of_the_readme_makes_a_release(tmp_path: Path) -> None:
     (tmp_path / "club.csv").write_text(table)
     fewer = "from p2pnet.training.quality import rehearsal_data\n"
     fewer += "rehearsal_data.OWN_CONVERSATIONS_MAX = 4\n"
-    program = fewer + program.replace("HuggingFaceTB/SmolLM2-135M-Instruct", "published")
+    program = (
+        WITHOUT_FACT_CHECK
+        + fewer
+        + program.replace("HuggingFaceTB/SmolLM2-135M-Instruct", "published")
+    )
     with Swarm(tmp_path) as swarm:
         node = swarm.join()
         done = Reader(swarm, tmp_path, {}).python(program, timeout_s=6 * CLI_S)  # six commands
@@ -188,7 +198,7 @@ def validation_losses(done: list[tuple[Command, Result]]) -> list[float]:
 @pytest.mark.usefixtures("language_page")
 def test_the_fine_tuning_guide(reader: Reader) -> None:
     reader.names |= {"layers.29": "layers.2", "1024": str(CONTEXT)}
-    done = list(reader.read("language/fine_tuning.md"))
+    done = list(replace(reader, prelude=WITHOUT_FACT_CHECK).read("language/fine_tuning.md"))
     assert len(done) == 11
     first, *_, last = validation_losses(done)
     assert last < first

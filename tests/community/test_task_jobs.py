@@ -115,7 +115,7 @@ async def test_a_job_with_held_out_rows_is_audited_and_continued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "ComputePool", InlineCompute)
-    monkeypatch.setattr(recipe, "RECIPE_STEPS_MIN", 1)
+    monkeypatch.setattr(recipe, "RECIPE_STEPS_MIN", 4)
     small = {
         "SMALL_TABLE_ROWS": 0,
         "HELD_OUT_ROWS_MAX": 2,

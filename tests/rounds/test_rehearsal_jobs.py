@@ -63,9 +63,9 @@ async def test_only_conversations_get_the_defaults(
         for network, data, options, expected in (
             (new, conversations(4), {}, (60, 4)),
             (new, conversations(80), {}, (160, 4)),
-            (new, conversations(80, "always"), {"rehearsal": 0}, (60, None)),
+            (new, conversations(80, "always"), {"rehearsal": 0}, (160, None)),
             (new, conversations(20), {"epochs": 2}, (6, 4)),
-            (new, conversations(501), {}, (1008, 4)),
+            (new, conversations(501), {}, (1000, 4)),
             (new, [{"text": "a document"}], {}, (1, None)),
         ):
             caplog.clear()
@@ -187,8 +187,8 @@ async def test_a_job_whose_epoch_repeats_a_dataset_is_audited_from_its_files(
     ]
     async with imported(tmp_path) as (swarm, base):
         await emulate_rounding(swarm)
-        tuned = await base.fine_tune(files)
-        assert (await tuned.job()).items() >= {"epochs": 1, "steps": 7}.items()
+        tuned = await base.fine_tune(files, rehearsal=0)  # so the tiny model need not learn it
+        assert (await tuned.job()).items() >= {"epochs": 1, "steps": 5}.items()
         assert (await tuned.audit(files)).verdict == "same"
 
 
@@ -209,11 +209,11 @@ async def test_saved_corrections_are_all_repeated_beside_other_data(
     saved = SavedExamples(tmp_path)
     for number in range(30):
         saved.save(new_example([user(f"open {number}?")], "yes"))
-    faq = written(tmp_path / "faq.jsonl", *conversations(400, "no"))
+    faq = written(tmp_path / "faq.jsonl", *conversations(800, "no"))
     async with imported(tmp_path) as (_, base):
         tuned = await base.fine_tune([str(saved.folder), str(faq)], detach=True)
-        assert (await tuned.job())["steps"] == (16 * 30 + 4 * 400) // 8
-        assert caplog.text.count("400 records as") == 1
+        assert (await tuned.job())["steps"] == (16 * 30 + 10 * 800) // 8
+        assert caplog.text.count("800 records as") == 1
 
 
 async def test_no_hint_advises_epochs_without_rehearsal(

@@ -17,6 +17,7 @@ from p2pnet.training.recipe import (
     DatasetSize,
     Recipe,
     choose_recipe,
+    look_like_facts,
     unshared_tokens,
 )
 from p2pnet.training.task_recipe import task_epochs
@@ -28,9 +29,8 @@ LENGTHS = st.integers(2, SAMPLE_TOKENS_COUNTED_MAX)
 @st.composite
 def datasets(draw: st.DrawFn) -> DatasetSize:
     rows = draw(st.integers(1, 600) | st.integers(1, 20_000) | st.integers(1, 10**7))
-    replies = draw(st.just(rows) | st.integers(1, rows))
     weight = draw(st.sampled_from([1, 1, 1, 0.25, 3]))
-    return DatasetSize(rows, replies, rows * draw(LENGTHS), weight)
+    return DatasetSize(rows, True, rows * draw(LENGTHS), weight)
 
 
 def epoch_of(sizes: list[DatasetSize], recipe: Recipe) -> list[int]:
@@ -54,22 +54,20 @@ def fewest_steps(sizes: list[DatasetSize], batch: int) -> int:
 
 @examples(100, as_written=20_000)
 @given(st.lists(datasets(), min_size=1, max_size=3), BATCHES, LENGTHS, st.booleans())
-def test_one_more_row_lowers_the_steps_by_a_tenth_at_most(sizes, batch, length, is_new) -> None:
+def test_one_more_row_lowers_the_steps_by_a_tenth_at_most(sizes, batch, length, is_chat) -> None:
     first, *others = sizes
-    grown = DatasetSize(
-        first.samples + 1, first.replies + is_new, first.tokens + length, first.weight
-    )
-    for after in ([grown, *others], [*sizes, DatasetSize(1, is_new, length)]):
+    grown = DatasetSize(first.samples + 1, True, first.tokens + length, first.weight)
+    for after in ([grown, *others], [*sizes, DatasetSize(1, is_chat, length)]):
         assert min(steps_of(after, batch), fewest_steps(after, batch)) >= 0.9 * steps_of(
             sizes, batch
         )
 
 
-@pytest.mark.parametrize(("length", "replies"), [(20, 9000), (20, 1), (700, 9000)])
-def test_a_growing_file_tapers_to_one_epoch_and_rehearses_until_then(length, replies) -> None:
+@pytest.mark.parametrize("length", [20, 700])
+def test_a_growing_file_tapers_to_one_epoch_and_rehearses_until_then(length) -> None:
     steps_before, rehearsal_before = 0, 4
     for rows in range(1, 8002):
-        sizes = [DatasetSize(rows, min(rows, replies), rows * length)]
+        sizes = [DatasetSize(rows, True, rows * length)]
         steps, recipe = steps_of(sizes), choose_recipe(sizes, 8)
         assert steps >= 0.9 * steps_before
         assert rehearsal_before - recipe.rehearsal in (0, 1)
@@ -81,8 +79,8 @@ def test_a_growing_file_tapers_to_one_epoch_and_rehearses_until_then(length, rep
 @examples(100, as_written=20_000)
 @given(datasets(), st.integers(1, 2000), BATCHES)
 def test_corrections_keep_their_repetitions_beside_any_data(other, count, batch) -> None:
-    saved = DatasetSize(count, 1, 200 * count, are_corrections=True)
-    for corrections in (saved, DatasetSize(20, 20, 600)):
+    saved = DatasetSize(count, True, 200 * count, are_corrections=True)
+    for corrections in (saved, DatasetSize(20, True, 600)):
         sizes = [corrections, other]
         recipe = choose_recipe(sizes, batch)
         epoch = epoch_of(sizes, recipe)
@@ -93,10 +91,10 @@ def test_corrections_keep_their_repetitions_beside_any_data(other, count, batch)
 
 def test_the_table_of_the_manual() -> None:
     for rows, expected in {
-        10: (60, 4), 30: (90, 4), 100: (200, 4), 500: (1000, 4), 2000: (1000, 4), 4000: (1000, 2),
+        10: (60, 4), 30: (60, 4), 100: (200, 4), 500: (1000, 4), 2000: (1000, 4), 4000: (1000, 2),
         8000: (1000, 0),
     }.items():  # fmt: skip
-        sizes = [DatasetSize(rows, rows, 30 * rows)]
+        sizes = [DatasetSize(rows, True, 30 * rows)]
         assert (fewest_steps(sizes, 8), choose_recipe(sizes, 8).rehearsal) == expected
 
 
@@ -111,16 +109,25 @@ def test_a_task_has_no_rehearsal_and_no_cliffs() -> None:
 
 
 def test_a_task_keeps_its_epochs_beside_conversations() -> None:
-    recipe = choose_recipe([DatasetSize(2000, is_task=True), DatasetSize(20, 20, 600)], 8)
+    recipe = choose_recipe([DatasetSize(2000, is_task=True), DatasetSize(20, True, 600)], 8)
     assert (recipe.weights, recipe.rehearsal) == (pytest.approx((task_epochs(2000), 16)), 4)
 
 
-def test_a_faq_with_few_different_replies_is_repeated() -> None:
-    assert choose_recipe([DatasetSize(1000, 10, 20_000)], 8) == Recipe((4,), 4, 4)
+@pytest.mark.parametrize("rows", [10, 4000, 20_000])
+def test_any_number_of_facts_is_checked_and_rehearses_fully(rows: int) -> None:
+    recipe = choose_recipe([DatasetSize(9), DatasetSize(rows, True, rows, are_facts=True)], 8)
+    assert (recipe.facts, recipe.rehearsal) == ((1,), 4)
+
+
+def test_many_long_replies_are_no_facts() -> None:
+    for rows, reply_tokens in (20, 400), (600, 20), (7000, 4):
+        assert look_like_facts(rows, rows * reply_tokens)
+    for rows, reply_tokens in (100, 400), (2000, 60), (50_000, 20):
+        assert not look_like_facts(rows, rows * reply_tokens)
 
 
 def test_weights_keep_their_meaning_and_texts_are_trained_once() -> None:
-    sizes = [DatasetSize(40, 40, 800), DatasetSize(40, 40, 800, weight=2), DatasetSize(5000)]
+    sizes = [DatasetSize(40, True, 800), DatasetSize(40, True, 800, weight=2), DatasetSize(5000)]
     assert choose_recipe(sizes, 8).weights == (16, 32, 1)
 
 

@@ -205,11 +205,13 @@ def rest_of_training(ended: History, step: int) -> dict[str, log_pb2.JobBegin]:
     """
     rates = [each.lr for each in map(begun, ended.terms.signed) if each.HasField("lr")]
     begin, job = log_pb2.JobBegin(lr=rates[-1] if rates else None), ended.job
-    if job is None or not job.is_unfinished or step >= job.last_step:
+    if job is None or not job.is_unfinished or job.is_done_at(step):
         return {"run": begin} if rates else {}
     begin.MergeFrom(job.begin)
     begin.after_step = min(begin.after_step, step)
     begin.done = step - begin.after_step
+    if begin.facts.submitter:  # it becomes the job of the governor who signs this
+        begin.facts.submitter = ""
     return {"begin": begin}
 
 

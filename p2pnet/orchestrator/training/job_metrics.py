@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from p2pnet.log.jobs import Job, add_rollouts
+from p2pnet.log.jobs import Job, add_rollouts, extends
 from p2pnet.orchestrator.training.step_ledger import Decide
 from p2pnet.v1.orchestrator_pb2 import EpochFigures
 from p2pnet.v1.pnode_pb2 import RolloutTotals
@@ -20,7 +20,7 @@ class JobMetrics:
     Steps that a recovery rolls back are dropped, because they will be decided again.
     """
 
-    _job: bytes = b""  # the payload of the job's statement
+    _job: Job | None = None
     _committed: dict[int, EpochFigures] = field(default_factory=dict)  # by epoch
     _uncommitted: dict[int, EpochFigures] = field(default_factory=dict)  # by step
     _rollouts: list[RolloutTotals] = field(default_factory=list)  # by round
@@ -28,9 +28,15 @@ class JobMetrics:
 
     def began(self, job: Job, now: float | None) -> None:
         """Resets the totals if the job is new; its first step is timed from `now`."""
-        if job.signed.payload != self._job:
-            self._job, self._last_at = job.signed.payload, now
-            self._committed, self._uncommitted, self._rollouts = {}, {}, []
+        if self._job is None or job.signed != self._job.signed:
+            if not self._are_of(job):
+                self._committed, self._uncommitted, self._rollouts = {}, {}, []
+            self._job, self._last_at = job, now
+
+    def _are_of(self, job: Job) -> bool:
+        """Whether the totals belong to a job. Its extension keeps them."""
+        known = self._job
+        return known is not None and (job.signed == known.signed or extends(job.begin, known))
 
     def decided(self, job: Job, step: Decide, now: float) -> None:
         """Records a step's result."""
@@ -58,7 +64,7 @@ class JobMetrics:
 
     def rollouts(self, job: Job) -> list[RolloutTotals]:
         """The totals of a job's last rounds, in order."""
-        return self._rollouts if job.signed.payload == self._job else []
+        return self._rollouts if self._are_of(job) else []
 
     def spread_time(self) -> None:
         """Gives the uncommitted steps equal shares of their time, as they were trained together."""
@@ -78,7 +84,7 @@ class JobMetrics:
 
     def rows(self, job: Job) -> list[EpochFigures]:
         """A job's totals, in order of epochs."""
-        if job.signed.payload != self._job:  # they are those of the job before
+        if not self._are_of(job):  # they are those of the job before
             return []
         rows: dict[int, EpochFigures] = {}
         _add(rows, [*self._committed.values(), *self._uncommitted.values()])

@@ -60,6 +60,12 @@ class ProgressTracker:
                 f"it continues from step {int(self._done):,}, the last one saved, since the node "
                 "that ran it has stopped"
             )
+        elif begin.facts.submitter:
+            check = begin.facts.checks[-1]
+            self._setback = (
+                f"after {begin.done:,} steps it knows {check.known} of {check.asked} facts asked, "
+                f"so it trains on to step {begin.steps:,}"
+            )
 
     def interrupted(self, reason: str) -> None:
         """Notes why the steps after the last commit may be undone."""

@@ -163,7 +163,8 @@ class TrainingStrategy(ABC):
         network = self._network
         step = max(self.step, network.committed_step)  # before a term begins, it may be behind
         if self._tracker is None or job.signed.payload != self._tracked_job:
-            is_inherited = bool(network.taken_over) and not self._has_been_idle
+            is_first = self._tracker is None and not self._has_been_idle
+            is_inherited = bool(network.taken_over) and is_first
             self._tracker = ProgressTracker(job.begin, step, network.now, is_inherited=is_inherited)
             self._tracked_job = job.signed.payload
         current = self.round_status() if self._is_running(job) else None

@@ -213,15 +213,19 @@ class RoundReplayer(Replayer):
         if not has_recipe(graph, job):
             return x, y
         may_hold_out = bool(job.validation and (await source.table_names(session)).reply)
-        if job.epochs > 1 and not may_hold_out:
+        has_facts = job.HasField("facts")
+        if job.epochs > 1 and not (may_hold_out or has_facts):
             return x, y
         stored = (await stored_size(session, job.dataset)).samples
         for holds_out in (True, False) if may_hold_out else (False,):
-            if stored == len(y):
+            if stored == len(y) and not has_facts:  # whose rows are in another order
                 break
             if recipe := await recipe_for(session, graph, source, job.batch_size):
+                recipe = recipe if has_facts else recipe._replace(facts=())
                 made = await data_by_recipe(session, graph, source, recipe, holds_out=holds_out)
                 x, y = await self.run.data.samples(made.epoch)
+                if stored == len(y):
+                    break
         return x, y
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:

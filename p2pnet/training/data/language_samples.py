@@ -11,7 +11,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pnet.base.keys import sha256
 from p2pnet.base.tasks import cancellable
 from p2pnet.base.text import counted
 from p2pnet.base.waits import working
@@ -106,14 +105,11 @@ async def tokenize_corpus(
     )
 
 
-async def distinct_replies(session: Session, graph: CompiledGraph, samples: TokenSamples) -> int:
-    """Counts the replies of those samples that are in the model's chat template."""
+async def has_conversations(session: Session, graph: CompiledGraph, samples: TokenSamples) -> bool:
+    """Whether any of the samples is in the model's chat template."""
     if (chat := ChatFormat.of(await tokenizer_of(session, graph))) is None:
-        return 0
-    replies = (
-        sha256(each.tokens[each.mask].tobytes()) for each in samples if chat.example_in(each)
-    )
-    return len(await asyncio.to_thread(set, replies))
+        return False
+    return await asyncio.to_thread(any, map(chat.example_in, samples))
 
 
 async def varied_copies(

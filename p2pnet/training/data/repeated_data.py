@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +16,9 @@ from p2pnet.data.datasets import sample_order
 from p2pnet.data.mixtures import weighted_rows
 from p2pnet.data.references import public_source
 from p2pnet.data.token_samples import TokenSamples, concatenate
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.log.jobs import FACTS_ASKED_MAX
 from p2pnet.training.data.training_data import TokenizedPart, TrainingData
 from p2pnet.training.recipe import UNREPEATED_SAMPLES, Recipe
 from p2pnet.training.task_recipe import held_out_rows
@@ -24,11 +27,23 @@ logger = logging.getLogger(__name__)
 
 
 class JobData(NamedTuple):
-    """What a job trains on, how often, and the rows of its tasks that it only validates on."""
+    """What a job trains on, and how often.
+
+    Attributes:
+        held_out: the rows of its tasks that it only validates on.
+        facts: the rows of `epoch` that it is asked at its end.
+    """
 
     epoch: TrainingData
     epochs: int = 1
     held_out: TrainingData | None = None
+    facts: Sequence[int] = ()
+
+
+class _Weighted(NamedTuple):
+    part: TokenizedPart
+    weight: float  # the recipe's
+    are_facts: bool
 
 
 async def data_by_recipe(
@@ -44,11 +59,18 @@ async def data_by_recipe(
         held_out = _made_from(data, rows) if rows else None
     if not (recipe.weights or held_out):
         return JobData(data)
-    weighted = [(part, weight) for part, weight in zip(parts, weights, strict=True) if part.samples]
-    if whole := await _as_one_epoch(session, graph, data, weighted, is_needed=not recipe.epochs):
-        return JobData(whole, 1, held_out)
+    weighted = [
+        _Weighted(part, weight, are_facts=number in recipe.facts)
+        for number, (part, weight) in enumerate(zip(parts, weights, strict=True))
+        if part.samples
+    ]
+    is_needed = not recipe.epochs or bool(recipe.facts)
+    if whole := await _as_one_epoch(session, graph, data, weighted, is_needed=is_needed):
+        return whole._replace(held_out=held_out)
     if held_out:
-        rest = [part.samples[weighted_rows(len(part.samples), part.weight)] for part, _ in weighted]
+        rest = [
+            each.samples[weighted_rows(len(each.samples), each.weight)] for each, *_ in weighted
+        ]
         data = _made_from(data, await asyncio.to_thread(_shuffled, concatenate(rest)))
     return JobData(data, recipe.epochs or 1, held_out)
 
@@ -70,23 +92,28 @@ async def _as_one_epoch(
     session: Session,
     graph: CompiledGraph,
     data: TrainingData,
-    parts: Sequence[tuple[TokenizedPart, float]],
+    parts: Sequence[_Weighted],
     *,
     is_needed: bool,
-) -> TrainingData | None:
+) -> JobData | None:
     """The samples of a whole job, with varied questions; None if plain epochs do the same.
 
     The repeated conversations come first, once and as written, for rehearsal and comparisons.
     """
     from p2pnet.training.data import language_samples
 
-    repeated, others, copies, told = [], [], [], []
-    for part, weight in parts:
+    repeated, others, copies, told = [], [], list[int](), []
+    facts: list[range] = []  # of each dataset, among the `repeated` samples
+    for part, weight, are_facts in parts:
         rows = await asyncio.to_thread(weighted_rows, len(part.samples), weight)
         told.append(f"{part.name} {'once' if weight == 1 else f'{weight:.3g} times'}")
-        if weight > 1 and len(part.samples) < UNREPEATED_SAMPLES and not part.is_task:
-            repeated.append(part.samples)
-            copies += (np.bincount(rows) - 1).tolist()
+        is_repeated = weight > 1 and len(part.samples) < UNREPEATED_SAMPLES and not part.is_task
+        if is_repeated or are_facts:
+            rows, counts = np.unique(rows, return_counts=True)
+            if are_facts:
+                facts.append(range(len(copies), len(copies) + len(rows)))
+            repeated.append(part.samples[rows])
+            copies += (counts - 1).tolist()
         else:
             others.append(part.samples[rows])
 
@@ -100,13 +127,25 @@ async def _as_one_epoch(
     )
     logger.warning(
         "to learn the %s, one epoch has %s%s: --epochs trains the data as it is",
-        "task" if all(part.is_task for part, _ in parts) else "conversations",
+        "task" if all(part.is_task for part, *_ in parts) else "conversations",
         ", ".join(told), ", with varied questions" if varied else "",
     )  # fmt: skip
     whole = _made_from(data, epoch)
     if varied:
         whole.originals = len(originals)
-    return whole
+    return JobData(whole, facts=await asyncio.to_thread(_rows_to_ask, originals, facts))
+
+
+def _rows_to_ask(samples: TokenSamples, datasets: Sequence[range]) -> list[int]:
+    """A sample of some datasets' facts, by their rows once `samples` are `_shuffled`.
+
+    The datasets take turns, so a few corrections are all asked beside a large FAQ.
+    """
+    shuffled, new_rows = _shuffled(samples), np.argsort(sample_order(len(samples), 0, 0))
+    turns = zip_longest(*(sorted(new_rows[each].tolist()) for each in datasets))
+    rows = (row for row in chain.from_iterable(turns) if row is not None)
+    with_prompts = (row for row in rows if (shuffled.y[row] == IGNORED).any())
+    return list(islice(with_prompts, FACTS_ASKED_MAX))
 
 
 def _made_from(data: TrainingData, samples: TokenSamples) -> TrainingData:

@@ -18,6 +18,7 @@ from swarm import Node, Swarm
 
 from p2pnet.api.community.releases import ReleaseMethods
 from p2pnet.errors import WorseReleaseError
+from p2pnet.training import small_jobs
 
 SCRIPT = ROOT / "examples/weekly_release.py"
 
@@ -36,6 +37,7 @@ def test_the_manual_shows_the_script() -> None:
 @pytest.mark.more
 def test_weeks_without_a_governor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     published(tmp_path / "model", layers=1)
+    monkeypatch.setattr(small_jobs, "look_like_facts", lambda *_: False)  # it cannot learn them
     with Swarm(tmp_path) as swarm:
         node = swarm.join("--dashboard", "127.0.0.1:0")
         ann = node.client

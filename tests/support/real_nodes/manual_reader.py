@@ -27,11 +27,13 @@ class Reader:
     swarm: Swarm
     folder: Path
     names: dict[str, str]  # replacements for the pages' placeholders
+    prelude: str = ""  # Python code that runs before each command and program
 
     def python(self, code: str, *arguments: str, at: int = 0, timeout_s: float = CLI_S) -> Result:
         """Runs a Python program, which must succeed."""
         env = {**self.swarm.env, "P2PNET_DATA_DIR": str(self.swarm.nodes[at].data_dir)}
-        command = (sys.executable, "-c", IN_FOLDER + code, str(self.folder), *arguments)
+        program = IN_FOLDER + self.prelude + code
+        command = (sys.executable, "-c", program, str(self.folder), *arguments)
         done = run(command, env, timeout_s, server=preloaded_fork_server())
         assert done.rc == 0, (code, arguments, done)
         return done
