@@ -20,10 +20,10 @@ from collections.abc import AsyncGenerator
 
 import trio
 
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.base.keys import KeyPair
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import Hops, HopsServer
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.libp2p import open_network
 from p2pnet.net.nat.hole_punching import HolePuncher

@@ -14,6 +14,7 @@ from p2pnet.api.community import Governance
 from p2pnet.api.model_import import ModelImporter
 from p2pnet.api.trio_portal import TrioPortal, also_for_trio, in_asyncio, stop_after
 from p2pnet.api.watch import Change, Snapshot, watch
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
@@ -35,7 +36,6 @@ from p2pnet.hops.tensors import Array
 from p2pnet.inspection.dataset_listing import list_rows, row_of
 from p2pnet.inspection.describe import member_json
 from p2pnet.net import identity
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.platforms.paths import is_checkpoint
 from p2pnet.records.dataset_sources import check_license
 from p2pnet.records.manifest import Terms

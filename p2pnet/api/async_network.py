@@ -15,10 +15,10 @@ from p2pnet.api.network_inference import NetworkInference
 from p2pnet.api.network_trainer import NetworkTrainer
 from p2pnet.api.network_weights import NetworkWeights
 from p2pnet.api.trio_portal import also_for_trio
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
 from p2pnet.errors import UsageError
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.intake import Data, recognize, whole_dataset, with_batch_size
 from p2pnet.training.fine_tuning import (

@@ -33,13 +33,13 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.api.model_import import ModelImporter
 from p2pnet.api.portal import EXHAUSTED, Portal
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
 from p2pnet.client.networks import NetworkRef
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import CancelledByUs
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.net.bridge import AsyncioThread
 
 if TYPE_CHECKING:
     from torch import nn

@@ -14,9 +14,9 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any, TypeVar, TypeVarTuple, Unpack
 
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.callbacks import Callback, FunctionCallback
 from p2pnet.errors import CancelledByUs, UsageError
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.platforms.processes import next_of
 from p2pnet.training.program import PROGRAM, Program
 

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 import trio
 
 from p2pnet.api.portal import CANCEL_S, CLIENT_CLOSED, EXHAUSTED, BasePortal, fail_call
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.callbacks import run_callbacks
 from p2pnet.errors import CancelledByUs, LocalError
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.training.program import PROGRAM
 
 T = TypeVar("T")

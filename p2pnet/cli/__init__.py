@@ -6,6 +6,8 @@ is instant.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import logging
 import os
 import sys
@@ -31,6 +33,8 @@ _SERVERS = ("join", "gateway", "api", "dashboard")
 _LONG_RUNNING = (*_SERVERS, "top", "demo", "sim")
 # These may be silent, since they wait for what happens. `join` watches its own start.
 _UNWATCHED = (*_LONG_RUNNING, "events", "serve")
+# These mostly import modules, which makes many objects and no garbage.
+_QUERIES = ("members", "networks", "status", "whereis")
 #: What a command says while it has no other output.
 _DOING = {
     "chat": "running the model",
@@ -90,7 +94,11 @@ def cli(context: click.Context, debug: bool) -> None:
 def main() -> None:
     """The entry point: reports every error as one sentence and an exit code."""
     # Arguments have links, API keys, prompts and private names.
-    hide_arguments("p2pnet", next((word for word in sys.argv[1:3] if word in COMMANDS), ""))
+    command = next((word for word in sys.argv[1:3] if word in COMMANDS), "")
+    hide_arguments("p2pnet", command)
+    if command in _QUERIES:
+        gc.disable()
+        atexit.register(gc.freeze)  # or the interpreter collects once more as it ends
     accept_any_locale()
     # Otherwise numpy merges adapters on all cores, whatever `--cpus` says.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")

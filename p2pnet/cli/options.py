@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from p2pnet.base.datadir import default_data_dir
+from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.cli import still_working
 from p2pnet.cli.help_layout import write_commands, write_description, write_options
 from p2pnet.cli.output import print_result
@@ -21,6 +21,7 @@ from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client
+    from p2pnet.client.node_connection import NodeConnection
     from p2pnet.client.query_client import QueryClient
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -316,6 +317,14 @@ class CommonOptions:
         """Connects like `query`, and returns the result of `question(session, *args)`."""
         with self.query() as client:
             return client.run(question(client.session, *args))
+
+    def ask_node(self, question: Callable[[NodeConnection], Coroutine[Any, Any, T]]) -> T:
+        """Like `ask`, and faster, for a question that needs no peer."""
+        from p2pnet.client.node_connection import ask_once
+
+        if self.bootstrap:
+            return self.ask(question)
+        return ask_once(DataDir(self.data_dir).socket(), question)
 
     def print(self, value: Any, text: str | Iterable[str], none: str = "") -> None:
         print_result(value, self.as_json, text, none)

@@ -52,7 +52,7 @@ def members(common: CommonOptions) -> None:
     """
     from p2pnet.inspection.describe import member_json
 
-    rows = [member_json(row) for row in common.ask(lambda session: session.members())]
+    rows = [member_json(row) for row in common.ask_node(lambda node: node.members())]
     common.print(rows, _members_text(rows))
 
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import tickets
 from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.session import Session
-from p2pnet.net.bridge import AsyncioThread
 
 T = TypeVar("T")
 

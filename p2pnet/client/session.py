@@ -11,18 +11,17 @@ import asyncio
 import io
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import IO
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.datadir import SHARED_DIRECTORY_ADVICE
 from p2pnet.base.keys import KeyPair, sha256, short
-from p2pnet.base.waits import Wait, waiting, working
 from p2pnet.client import network_lookup, network_peers, releases
 from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, raise_refusal
 from p2pnet.client.network_peers import find_orchestrator
 from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.node_connection import GONE, LocalNodeError, NodeConnection, reported_call
 from p2pnet.client.replicated_logs import find_logs, read_replicated_log, status_of
 from p2pnet.errors import (
     ForgedError,
@@ -39,11 +38,9 @@ from p2pnet.hops.hops_shell import Hops
 from p2pnet.hops.refusals import CLOSED, NO_ACCESS, STILL_STORING, is_not_orchestrator
 from p2pnet.log.timings import SNAPSHOT_TIMEOUT_S
 from p2pnet.net.rpc.channel import Stream, method_of
-from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.records.community import Community
 from p2pnet.records.invitations import invitation_key
-from p2pnet.records.policy import Policy, open_policy
+from p2pnet.records.policy import open_policy
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
 from p2pnet.storage.chunk_download import ChunkDownload, is_shared
@@ -70,41 +67,17 @@ from p2pnet.v1 import (
     vnode_pb2,
 )
 
-__all__ = ["NetworkInfo", "Session"]
+__all__ = ["GONE", "LocalNodeError", "NetworkInfo", "Session"]
 
-CONTROL_TIMEOUT_S = 30.0
-SETTLE_S = 5.0  # how long a new client waits to learn the membership
-GONE = ("failed", "left")  # member states
 ASK_TIMEOUT_S = 10.0
 ASK_LIMIT_S = 60.0  # the total time to get an answer from any orchestrator
 NETWORKS_MAX = 256
 _DOWNLOADS_BYTES_MAX = 8 << 30
 
 _STALLED_STATES = ("waiting", "uncommitted")  # network states that a log without a quorum can cause
-# What slow calls are doing, by method, for messages about long waits.
-# These calls take long even when all is well.
-_LONG_CALLS = {
-    "Commit": "committing the network's weights",
-    "Drain": "moving the VNodes away",
-    "StoreDataset": "storing the dataset",
-    "Pause": "moving the VNodes away",
-    "Submit": "placing and loading the network",
-}
-_PURPOSES = {
-    "Access": "write the network's log",
-    "Cancel": "close the network",
-    "FindNetwork": "look up the network in the DHT",
-    "GetRecords": "look up records in the DHT",
-    "Job": "write the network's log",
-    "Members": "find the swarm's members",
-}
 
 
-class LocalNodeError(UsageError):
-    """The local node has stopped or is too busy to answer. The request itself may be valid."""
-
-
-class Session(Transfers):
+class Session(NodeConnection, Transfers):
     """A connection to a node's control socket, and through it to the swarm.
 
     Attributes:
@@ -123,8 +96,7 @@ class Session(Transfers):
         self, socket: Path, keys: Sequence[KeyPair] = (), tickets: Sequence[bytes] = ()
     ) -> None:
         """`keys` and `tickets` identify the user to peers, for networks' access checks."""
-        self._control = control_channel(socket)
-        self._has_node_answered = False
+        super().__init__(socket)
         self._keys = keys
         self._dialer = TcpDialer(KeyPair.from_seed(os.urandom(32)), also=keys, tickets=tickets)
         self._hops = Hops(self._dialer)
@@ -139,80 +111,9 @@ class Session(Transfers):
     async def close(self) -> None:
         await self._hops.close()
         await self._dialer.close()
-        await self._control.close()
-
-    async def ask_node(self, request: Asks[ReplyT], timeout_s: float = CONTROL_TIMEOUT_S) -> ReplyT:
-        """Calls the local node.
-
-        Raises:
-            UsageError: the node has stopped, or the request is invalid.
-        """
-        method, reply_type = method_of(request)
-        try:
-            with _reported("the local node", method):
-                reply = await self._control.call(method, request, reply_type, timeout_s=timeout_s)
-        except UnreachableError as error:
-            why = f"the local node does not answer: {error}"
-            if not self._has_node_answered:
-                why += f"; if it has stopped, run `p2pnet join`; {SHARED_DIRECTORY_ADVICE}"
-            raise LocalNodeError(why) from None
-        self._has_node_answered = True
-        return reply
-
-    async def info(self) -> control_pb2.InfoReply:
-        """Returns the local node's identity and health."""
-        return await self.ask_node(control_pb2.InfoRequest())
-
-    async def policy(self) -> Policy:
-        """Returns who may do what in the local node's swarm, as of now."""
-        info = await self.info()
-        return open_policy(info.community, info.charter, info.is_public)
-
-    async def community(self) -> Community | None:
-        """For features that exist only in a community: the policy, if it is one."""
-        return policy if isinstance(policy := await self.policy(), Community) else None
-
-    @asynccontextmanager
-    async def control_stream(
-        self, request: Asks[ReplyT], timeout_s: float
-    ) -> AsyncIterator[Stream[ReplyT]]:
-        """Calls a streaming method of the local node."""
-        method, reply_type = method_of(request)
-        async with self._control.stream(method, reply_type, timeout_s=timeout_s) as stream:
-            await stream.write(request)
-            await stream.done_writing()
-            yield stream
-
-    async def dht_records(self, *keys: bytes) -> list[records_pb2.HeldRecord]:
-        """Returns the DHT records under these keys."""
-        request = control_pb2.GetRecordsRequest(keys=keys)
-        return list((await self.ask_node(request)).records)
+        await super().close()
 
     # Peers
-
-    async def members(self) -> Sequence[control_pb2.MemberRow]:
-        """Returns the members of the swarm, as the local node sees them."""
-        reply = await self.ask_node(control_pb2.MembersRequest(settle_s=SETTLE_S))
-        return list(reply.members)
-
-    async def hosting(self) -> list[str]:
-        """Returns the peer ids of the live members that can host VNodes, in the node's order."""
-        return [record.peer_id for record in await self.hosting_member_records()]
-
-    async def hosting_member_records(self) -> list[gossip_pb2.MemberRecord]:
-        """Returns the member records of the live members that can host VNodes."""
-        alive = await self.live_member_records()
-        return [record for record in alive if record.grpc_targets and record.capabilities.hosting]
-
-    async def live_member_records(self) -> list[gossip_pb2.MemberRecord]:
-        """Returns the member records of all live members."""
-        rows = [row for row in await self.members() if row.state == "alive"]
-        return [gossip_pb2.MemberRecord.FromString(row.member_record.payload) for row in rows]
-
-    async def present_member_records(self) -> list[gossip_pb2.MemberRecord]:
-        """Like `live_member_records`, with the members that are only suspected."""
-        rows = [row for row in await self.members() if row.state not in GONE]
-        return [gossip_pb2.MemberRecord.FromString(row.member_record.payload) for row in rows]
 
     async def contact(self, peer_id: str) -> PeerContact:
         """Returns a peer's address and certificate; raises UnreachableError if it is unknown."""
@@ -235,7 +136,7 @@ class Session(Transfers):
         """Calls a peer. Raises the same errors as `p2pnet.net.rpc.dialer.Dialer.call`."""
         contact, (method, reply_type) = await self.contact(peer_id), method_of(request)
         try:
-            with _reported(f"peer {short(peer_id)}", method):
+            with reported_call(f"peer {short(peer_id)}", method):
                 return await self._dialer.call(
                     contact, method, request, reply_type, timeout_s=timeout_s
                 )
@@ -454,11 +355,3 @@ class Session(Transfers):
                 elif isinstance(error, UnreachableError) and holder in ref.holders:
                     failed = UnreachableError(f"cannot download a state now: {error}; try again")
         raise denied or failed
-
-
-def _reported(callee: str, method: str) -> AbstractContextManager[Wait]:
-    name = method.rpartition("/")[2]
-    if name in _LONG_CALLS:
-        return working(_LONG_CALLS[name])
-    purpose = _PURPOSES.get(name, f"answer ({method})")
-    return waiting(f"{callee} to {purpose}")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 from concurrent.futures import Future
 
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.http_api.http_server import url_of
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role
 

@@ -35,7 +35,7 @@ from p2pnet.net.interfaces import is_offline, reachable_addrs
 from p2pnet.net.listener import InboundHandshakes
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.muxed_connection import MuxedConnection, MuxedStream
-from p2pnet.net.nat import tunnel
+from p2pnet.net.nat import tunnel_shell
 from p2pnet.net.network import (
     MESSAGE_BYTES_MAX,
     NEXT_DIAL_S,
@@ -329,7 +329,7 @@ class Swarm:
         peer_id_bytes(peer_id)
         self._connections.make_room()
         try:
-            tcp = await tunnel.open_stream(end.host, end.port, peer_id if is_relay else "")
+            tcp = await tunnel_shell.open_stream(end.host, end.port, peer_id if is_relay else "")
         except OSError as error:
             raise UnreachableError(_reason(error)) from error
         except ValueError as error:  # an invalid host name

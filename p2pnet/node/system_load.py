@@ -14,7 +14,7 @@ from p2pnet.gossip.gossip_events import Member
 from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
-from p2pnet.platforms import system
+from p2pnet.platforms import priorities, system
 from p2pnet.platforms.gpu_counters import GpuCounters
 from p2pnet.platforms.power import MeteredCheck, is_on_battery
 from p2pnet.platforms.processes import output_of
@@ -88,4 +88,4 @@ def _cpu_s() -> tuple[float, float]:
     times = psutil.cpu_times()
     # Linux also counts guest time in `user` and `nice`.
     twice = getattr(times, "guest", 0.0) + getattr(times, "guest_nice", 0.0)
-    return system.other_programs_cpu_s(times), sum(times) - twice
+    return priorities.other_programs_cpu_s(times), sum(times) - twice

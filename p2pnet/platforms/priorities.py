@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
 
 import psutil
 
@@ -87,3 +87,13 @@ def _tasks() -> Iterator[psutil.Process]:
         for thread_id in found:
             with suppress(psutil.NoSuchProcess):
                 yield psutil.Process(thread_id)
+
+
+def other_programs_cpu_s(cpu_times: Any) -> float:
+    """The user CPU seconds of other programs, from psutil's times, without low-priority ones.
+
+    It jumps once when this process's priority changes.
+    """
+    # Only Linux counts those apart from `user`. Otherwise, at least subtract this process.
+    is_counted_apart = system.IS_LINUX and psutil.Process().nice() > 0
+    return float(cpu_times.user - (0.0 if is_counted_apart else os.times().user))

@@ -11,9 +11,6 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
-
-import psutil
 
 IS_LINUX = sys.platform == "linux"
 NAME = {"linux": "Linux", "darwin": "Darwin", "win32": "Windows"}.get(sys.platform, sys.platform)
@@ -34,16 +31,6 @@ def read_kernel(path: Path) -> str:
 def usable_cpus() -> int:
     """How many CPUs this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
-def other_programs_cpu_s(cpu_times: Any) -> float:
-    """The user CPU seconds of other programs, from psutil's times, without low-priority ones.
-
-    It jumps once when this process's priority changes.
-    """
-    # Only Linux counts those apart from `user`. Otherwise, at least subtract this process.
-    is_counted_apart = IS_LINUX and psutil.Process().nice() > 0
-    return float(cpu_times.user - (0.0 if is_counted_apart else os.times().user))
 
 
 def trim_heap() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.log.jobs import OpenJob
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles
 from p2pnet.orchestrator.role import OrchestratorRole

@@ -10,7 +10,7 @@ import pytest
 from p2pnet import Network
 from p2pnet.api.blocking import streaming
 from p2pnet.api.portal import Portal
-from p2pnet.net.bridge import AsyncioThread
+from p2pnet.base.asyncio_thread import AsyncioThread
 
 
 def test_stop_iteration_in_a_callback_is_an_error_not_a_hang() -> None:

@@ -13,9 +13,9 @@ import trio
 
 import p2pnet
 from p2pnet.api.trio_portal import also_for_trio
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.callbacks import Callback, run_callbacks
 from p2pnet.errors import CancelledByUs, LocalError, UsageError
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.training.program import PROGRAM
 
 pytestmark = pytest.mark.runs_on("trio")

@@ -11,8 +11,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.errors import CancelledByUs, ForgedError, LocalError, ResourceError
-from p2pnet.net.bridge import AsyncioThread, Bridge, open_bridge
+from p2pnet.net.bridge import Bridge, open_bridge
 
 pytestmark = pytest.mark.runs_on("trio")
 
@@ -283,7 +284,7 @@ def test_unawaited_failure_is_logged(caplog: pytest.LogCaptureFixture) -> None:
             logged.set()
 
     watch = Watch()
-    logging.getLogger("p2pnet.net.bridge").addHandler(watch)
+    logging.getLogger("p2pnet.base.asyncio_thread").addHandler(watch)
 
     async def spawn() -> None:
         async def fail() -> None:
@@ -296,5 +297,5 @@ def test_unawaited_failure_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     with AsyncioThread() as thread:
         thread.run(spawn(), LONG_S)
         assert logged.wait(LONG_S)
-    logging.getLogger("p2pnet.net.bridge").removeHandler(watch)
+    logging.getLogger("p2pnet.base.asyncio_thread").removeHandler(watch)
     assert "lost?" in caplog.text

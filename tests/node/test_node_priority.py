@@ -81,4 +81,4 @@ def test_own_work_is_not_load_at_either_priority(
     monkeypatch.setattr(system, "IS_LINUX", True)
     monkeypatch.setattr(psutil.Process, "nice", lambda process: niceness)
     monkeypatch.setattr(os, "times", lambda: SimpleNamespace(user=10.0))
-    assert system.other_programs_cpu_s(SimpleNamespace(user=user_s)) == 20.0
+    assert priorities.other_programs_cpu_s(SimpleNamespace(user=user_s)) == 20.0

@@ -12,11 +12,11 @@ import pytest
 from small_network import small_graph
 
 from p2pnet import AsyncNetwork, Client, Network
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.training.feeder.feeder_events import StepResult
 from p2pnet.training.feeder.step_queue import QueuedBatch, StepQueue
 from p2pnet.v1.orchestrator_pb2 import StatusReply

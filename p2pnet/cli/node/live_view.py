@@ -22,6 +22,7 @@ from contextlib import ExitStack, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any, TextIO
 
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.tasks import wait_until_set
 from p2pnet.cli.node.status_rows import LiveView
@@ -30,7 +31,6 @@ from p2pnet.dashboard.terminal.this_machine import INDENT, LAST_EVENTS, Row, fit
 from p2pnet.inspection.describe import member_json
 from p2pnet.inspection.event_messages import ROUTINE, with_names
 from p2pnet.inspection.node_events import FOLLOW_TIMEOUT_S, parse_event, since_of
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.platforms.terminal import (

@@ -30,7 +30,7 @@ from p2pnet.base.keys import parse_message, short
 from p2pnet.base.redaction import redacted
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.multiaddr import Endpoint, of_socket, parse
-from p2pnet.net.nat import tunnel
+from p2pnet.net.nat import tunnel_shell
 from p2pnet.net.nat.relay import ExpectedConnections, join, pass_on, read_up_to
 from p2pnet.net.network import NEXT_DIAL_S
 from p2pnet.net.swarm import Swarm
@@ -118,7 +118,7 @@ class HolePuncher:
         """Whether a relay's port, or its tunnel to the peer `behind` it, reaches a p2pnet node."""
         try:
             with trio.fail_after(MIRROR_S):
-                async with await tunnel.open_stream(host, port, behind) as stream:
+                async with await tunnel_shell.open_stream(host, port, behind) as stream:
                     await stream.send_all(PLAIN + _REFLECT_ID)
                     return bool(await _read_address(stream))  # that node reflects our address
         except (OSError, UnreachableError, trio.BrokenResourceError, trio.TooSlowError):

@@ -23,7 +23,7 @@ from p2pnet.base.keys import parse_message, short
 from p2pnet.errors import MalformedError, RemoteError, UnreachableError
 from p2pnet.net.connections import enable_keepalive
 from p2pnet.net.multiaddr import in_url, of_socket, parse
-from p2pnet.net.nat import tunnel
+from p2pnet.net.nat import tunnel, tunnel_shell
 from p2pnet.net.nat.relay_selection import RELAYED_PEERS_MAX, RESERVED_S, refusal
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.net.origins import passed_on
@@ -202,7 +202,7 @@ class Relay:
 
     async def _connect(self, caller: trio.SocketStream) -> None:
         """Serves a request for a tunnel."""
-        peer_id, number = tunnel.parse_request(await tunnel.read_head(caller))
+        peer_id, number = tunnel.parse_request(await tunnel_shell.read_head(caller))
         reservation = self._reservations.get(peer_id)
         if reservation is None or number >= len(reservation.ports):
             await caller.send_all(tunnel.NOT_RELAYED)

@@ -22,7 +22,8 @@ from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import join
-from p2pnet.net.nat.tunnel import GRPC_LISTENER, TARGET_PREFIX, open_stream
+from p2pnet.net.nat.tunnel import GRPC_LISTENER, TARGET_PREFIX
+from p2pnet.net.nat.tunnel_shell import open_stream
 from p2pnet.node.nat.direct_routes import near_targets
 
 logger = logging.getLogger(__name__)

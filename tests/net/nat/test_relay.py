@@ -17,7 +17,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.multiaddr import of_socket
-from p2pnet.net.nat import relay, tunnel
+from p2pnet.net.nat import relay, tunnel, tunnel_shell
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient, pass_on
 from p2pnet.net.origins import observed_group
 from p2pnet.platforms.sockets import CAN_SPLICE
@@ -104,7 +104,7 @@ async def test_tunnel_needs_only_the_relays_own_port() -> None:
         relayed.use_tunnel(one.peer_id)
         route = await relayed.ask(one.peer_id)
         assert route.addr == f"{one.addrs()[0]}/p2p/{one.peer_id}"
-        async with await tunnel.open_stream(*one.listening[0], other.peer_id, 1) as caller:
+        async with await tunnel_shell.open_stream(*one.listening[0], other.peer_id, 1) as caller:
             await caller.send_all(b"x")
             assert await caller.receive_some() == b"x"
         async with open_network(key("caller"), listen=()) as caller_too:

@@ -29,10 +29,10 @@ from torch.utils.data import (
 )
 
 from p2pnet.api.portal import Portal
+from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.data.arrays import fit_inputs
 from p2pnet.data.shards import encode_shards, part_samples
 from p2pnet.errors import ResourceError, UsageError
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.training.data import program_data
 from p2pnet.training.data.intake import recognize, whole_dataset
 
