@@ -132,6 +132,10 @@ def choose_columns(
         inputs = (others[0],)
     missing = Columns(inputs, reply if choice.needs_labels else "").missing_in(present)
     if inputs and not missing and (reply or not choice.needs_labels):
+        is_remembered = choice.needs_labels and not choice.columns
+        if is_remembered and (needed := _with_deciding(rows, inputs, reply)) != inputs:
+            problem = f"the replies in {name} depend on a column that the model has not read before"
+            raise _unclear(name, problem, needed, reply)
         return Columns(inputs, reply)
     problem = f"{name} has the columns {listed(present, _COLUMNS_SHOWN)}"
     if missing:
@@ -168,10 +172,16 @@ def guess_columns(rows: Sequence[Cells], known: Selection | None = None) -> Colu
     longest = sorted(texts, key=lambda name: -sum(map(len, texts[name])))[:1]
     inputs = known.columns or tuple(longest if any(map(is_text, texts.values())) else texts)
     if inputs and reply and not known.columns:
-        prompts, replies = map(Columns(inputs).prompt, rows), (_text(row, reply) for row in rows)
-        if needed := deciding_column(rows, list(prompts), list(replies), list(texts)):
-            inputs = tuple(name for name in texts if name in (*inputs, needed))
+        inputs = _with_deciding(rows, inputs, reply)
     return Columns(inputs, reply) if inputs and (reply or not known.needs_labels) else None
+
+
+def _with_deciding(rows: Sequence[Cells], inputs: tuple[str, ...], reply: str) -> tuple[str, ...]:
+    chosen, taken = Columns(inputs, reply), set(map(column_key, (*inputs, reply)))
+    others = [name for name in contents(rows) if column_key(name) not in taken]
+    prompts, replies = list(map(chosen.prompt, rows)), list(map(chosen.answer, rows))
+    needed = deciding_column(rows, prompts, replies, others)
+    return (*inputs, needed) if needed else inputs
 
 
 def deciding_column(

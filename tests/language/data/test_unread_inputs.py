@@ -2,9 +2,12 @@
 
 import pytest
 
+from p2pnet.data.column_selection import Selection
+from p2pnet.data.labels import Names
 from p2pnet.errors import UsageError
 from p2pnet.language.data.columns import guess_columns
 from p2pnet.language.data.sources import ProgramRecords
+from p2pnet.language.data.table_records import TableRecords
 
 INSTRUCTION = "Say whether the writer of this sentence is glad or sad."
 
@@ -48,6 +51,15 @@ def test_replies_that_depend_on_an_unread_column_stop_the_command(rows):
 )
 def test_other_unread_columns_are_left_out(rows):
     assert ProgramRecords(rows).stored()[1].records.count == len(rows)
+
+
+def test_remembered_columns_need_it_too_but_chosen_ones_do_not():
+    rows, remembered = ProgramRecords(moods(9)), Names((), ("instruction",), "response")
+    with pytest.raises(UsageError, match="--columns instruction,sentence --label response"):
+        TableRecords(rows, Selection(), remembered)
+    assert (
+        TableRecords(rows, Selection("response", ("instruction",))).stored()[1].records.count == 9
+    )
 
 
 def test_suggested_columns_include_the_one_that_decides():
