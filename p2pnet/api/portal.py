@@ -9,7 +9,15 @@ import asyncio
 import queue
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Mapping,
+)
 from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any, TypeVar, TypeVarTuple, Unpack
@@ -34,6 +42,28 @@ class BasePortal(Program, ABC):
 
     def __init__(self, thread: AsyncioThread) -> None:
         self._thread = thread
+        self._started: Future[None] = Future()
+
+    def _start(
+        self, coro_fn: Callable[[], Awaitable[T]], on_end: Callable[[], object]
+    ) -> Future[T]:
+        """Starts the call on the client's thread. `on_end` runs there, after it has cleaned up."""
+
+        async def run() -> T:
+            if not self._started.set_running_or_notify_cancel():
+                raise asyncio.CancelledError
+            PROGRAM.set(self)
+            try:
+                return await coro_fn()
+            finally:
+                on_end()
+
+        return self._thread.submit(run)
+
+    def _cancel(self, future: Future[T]) -> bool:
+        """Cancels the call. Returns whether it was running, so that `on_end` will follow."""
+        has_started = not self._started.cancel()
+        return future.cancel() and has_started
 
     @abstractmethod
     def _post(self, function: Callable[[], Any], result: Future[Any]) -> None:
@@ -97,15 +127,7 @@ class Portal(BasePortal):
             CancelledByUs: the client was closed in the meantime.
         """
         ended = threading.Event()
-
-        async def run_and_signal() -> T:
-            PROGRAM.set(self)
-            try:
-                return await coro_fn(*args)
-            finally:
-                ended.set()
-
-        future = self._thread.submit(run_and_signal)
+        future = self._start(partial(coro_fn, *args), ended.set)
         future.add_done_callback(lambda _: self._work.put(None))
         try:
             while (work := next_of(self._work)) is not None:
@@ -118,7 +140,7 @@ class Portal(BasePortal):
         except CancelledError:
             raise CancelledByUs(CLIENT_CLOSED) from None
         except BaseException:
-            if future.cancel():
+            if self._cancel(future):
                 ended.wait(CANCEL_S)
             raise
 

@@ -17,7 +17,6 @@ from p2pnet.api.portal import CANCEL_S, CLIENT_CLOSED, EXHAUSTED, BasePortal, fa
 from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.callbacks import run_callbacks
 from p2pnet.errors import CancelledByUs, LocalError
-from p2pnet.training.program import PROGRAM
 
 T = TypeVar("T")
 Class = TypeVar("Class", bound=type)
@@ -53,15 +52,7 @@ class TrioPortal(BasePortal):
         """
         await trio.lowlevel.checkpoint()
         ended = trio.Event()
-
-        async def run_and_signal() -> T:
-            PROGRAM.set(self)
-            try:
-                return await coro_fn()
-            finally:
-                self._in_trio(ended.set)
-
-        future = self._thread.submit(run_and_signal)
+        future = self._start(coro_fn, partial(self._in_trio, ended.set))
         future.add_done_callback(lambda _: self._in_trio(self._sender.send_nowait, None))
         try:
             while (work := await self._work.receive()) is not None:
@@ -70,7 +61,7 @@ class TrioPortal(BasePortal):
         except CancelledError:
             raise CancelledByUs(CLIENT_CLOSED) from None
         except BaseException:
-            if future.cancel():
+            if self._cancel(future):
                 with trio.CancelScope(deadline=trio.current_time() + CANCEL_S, shield=True):
                     await ended.wait()
             raise

@@ -60,6 +60,21 @@ async def test_a_cancelled_call_has_cleaned_up_when_its_scope_ends(worker: Worke
     assert worker.cleaned_up
 
 
+@pytest.mark.runs_on("virtual trio")
+async def test_a_call_that_has_not_started_is_cancelled_at_once(worker: Worker) -> None:
+    may_continue = threading.Event()
+
+    async def block_the_loop() -> None:
+        may_continue.wait()
+
+    worker._thread.start_soon(block_the_loop)
+    began = trio.current_time()
+    with trio.move_on_after(1):
+        await worker.hang(progress=pytest.fail)
+    may_continue.set()
+    assert trio.current_time() == began + 1
+
+
 @pytest.mark.parametrize("by", ["break", "cancellation"])
 async def test_a_stream_is_closed(worker: Worker, by: str) -> None:
     with trio.CancelScope() as scope:
