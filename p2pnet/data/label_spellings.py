@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from p2pnet.base.text import caseless
 
 _SPACING = re.compile(r"(?<!\d) | (?!\d)")  # 1 2 is not 12
+_OTHER_WIDTH = re.compile("[\uff01-\uffee]+")
+_FULL_STOP = re.compile(r"(?<=[^\W\d])\.\Z")
 _TAG_SEPARATOR = re.compile(r"[;|、]|(?<!\d),|,(?!\d)")  # 1,5 is a number
 _BRACKETS = re.compile(r"[(\[{]")  # the order of arguments counts
 _INTEGER_AS_FLOAT = re.compile(r"(-?\d+)\.00?")  # 1.000 may be a thousand
@@ -16,8 +19,10 @@ _ALPHABET_MIN = 20  # letters
 
 
 def label_key(label: str) -> str:
-    """What is equal for all spellings of a label."""
-    text = _SPACING.sub("", " ".join(caseless(label).split()))
+    """What is equal for all spellings of a label, even full-width or with a full stop."""
+    text = _OTHER_WIDTH.sub(lambda found: unicodedata.normalize("NFKC", found[0]), label)
+    text = _SPACING.sub("", " ".join(caseless(text).split()))
+    text = _FULL_STOP.sub("", text)
     if number := _INTEGER_AS_FLOAT.fullmatch(text):
         return number[1]
     return text if _BRACKETS.search(text) else ";".join(sorted(_TAG_SEPARATOR.split(text)))

@@ -63,8 +63,8 @@ class Table:
     Args:
         name: the file's, for messages.
         wanted: some columns, by which the header is found below a title.
-        is_header: recognizes the header instead, if more is known about the rows. Then `wanted`
-            only chooses among a workbook's sheets.
+        is_header: recognizes the header instead, if more is known about the rows. Then any
+            `wanted` only chooses among a workbook's sheets.
         sheet: chooses among them instead.
         has_names: if False, the first row below any title is data, and the columns get letters.
 
@@ -90,7 +90,8 @@ class Table:
         self.share_read, self.separator, self.sheet, self.sheets = 0.0, ",", "", list[str]()
         self.has_header = self._suffix in (*CSV, *SHEETS)
         if self._suffix in SHEETS:
-            self._choose_sheet(sheet, wanted if has_names else ())
+            has_wanted = _has_all(wanted if has_names else ())
+            self._choose_sheet(sheet, is_header if is_header and not wanted else has_wanted)
         elif sheet:
             raise UsageError(f"{self.name} is not a workbook: leave out sheet=")
         if self.has_header:
@@ -174,7 +175,7 @@ class Table:
             where = f"{name}, {unit} {number}"
             yield TableRow(unit, number, _json_object(where, check_line(text, number)))
 
-    def _choose_sheet(self, name: str, wanted: Sequence[str]) -> None:
+    def _choose_sheet(self, name: str, is_header: IsHeader) -> None:
         with read_errors(Path(self.name)):
             sheets = read_sheets(self._path)
         if not sheets:
@@ -183,7 +184,7 @@ class Table:
         if name:
             fitting = (sheet for sheet in sheets if column_key(sheet.name) == column_key(name))
         else:
-            fitting = (sheet for sheet in sheets if _sheet_header(sheet, _has_all(wanted)))
+            fitting = (sheet for sheet in sheets if _sheet_header(sheet, is_header))
         self._sheet = next(fitting, None if name else sheets[0])
         if self._sheet is None:
             raise UsageError(

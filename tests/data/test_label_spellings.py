@@ -12,7 +12,7 @@ from p2pnet.data.label_spellings import count_labels
     [
         ("billing", "Billing"), ("Hall A", "hall  a"), ("top up", "topup"), ("1", "1.0"),
         ("late, wet", "Wet,late"), ("a|b", "b | a"), ("kapal\u0131", "KAPALI"),
-        ("[spam]", "[Spam]"),
+        ("[spam]", "[Spam]"), ("Acme Inc", "Acme Inc."), ("ok", "\uff4f\uff4b"),
     ],
 )  # fmt: skip
 def test_the_commonest_or_known_spelling_counts(usual: str, other: str) -> None:

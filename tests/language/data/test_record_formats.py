@@ -344,3 +344,13 @@ def test_documents_reach_the_template_as_text(is_nested: bool) -> None:
     record = parsed({"messages": PLAIN} | ({"chat_template_kwargs": given} if is_nested else given))
     (text,) = tokenizer.encode_plain([f"The ferry{END}"])
     assert tokenizer.converse(record.messages, (), record.settings)[: len(text)] == text
+
+
+def test_records_are_found_after_a_sheet_of_notes(tmp_path: Path) -> None:
+    book = pytest.importorskip("openpyxl").Workbook()
+    book.active.append(["Read me"])
+    data = book.create_sheet("Data")
+    data.append(["prompt", "completion"])
+    data.append(["Q", "A"])
+    book.save(tmp_path / "a.xlsx")
+    assert read(tmp_path / "a.xlsx") == [(2, Pair("Q", "A"))]
