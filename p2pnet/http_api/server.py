@@ -328,11 +328,12 @@ class Api:
 
     async def chat(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/chat/completions."""
-        return await self.reply(request, await _read(request, ChatRequest))
+        params = await _read(request, ChatRequest)
+        return await _send(request, await self.chat_completion(request, params))
 
-    async def reply(self, request: web.Request, params: ChatRequest) -> web.StreamResponse:
-        """Answers a chat request that is already parsed."""
-        return await _send(request, ChatCompletion(await self._generation(request, params)))
+    async def chat_completion(self, request: web.Request, params: ChatRequest) -> ChatCompletion:
+        """Prepares the answer to a chat request that is already parsed."""
+        return ChatCompletion(await self._generation(request, params))
 
     async def complete(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/completions."""

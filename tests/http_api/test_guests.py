@@ -17,6 +17,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from api_server import ANSWERS, Swarm, stub_network
+from browser import DEFAULT_BROWSER, TIMEOUT_MS
 from chat_page import api, opened, send_message
 
 from p2pnet.base.datadir import write_private
@@ -182,9 +183,33 @@ async def test_a_question_waits_for_its_turn_until_a_deadline(tmp_path, monkeypa
     async with member(tmp_path) as (owner, _), guest_of(await new_link(owner)) as guest:
         async with guest.post(CHAT, json=ENDLESS_QUESTION):
             with monkeypatch.context() as hurried:
-                hurried.setattr(server, "GUEST_REQUEST_S", 0.2)
-                await call(guest, "POST", CHAT, QUESTION, 503)
+                hurried.setattr(server, "GUEST_QUEUED_S", 0.05)
+                assert "too busy" in await call(guest, "POST", CHAT, QUESTION)
         assert "[DONE]" in await call(guest, "POST", CHAT, QUESTION)
+        monkeypatch.setattr(server, "GUEST_REQUEST_S", 0.2)
+        with pytest.raises(aiohttp.ClientError):
+            await call(guest, "POST", CHAT, ENDLESS_QUESTION)
+
+
+@pytest.mark.medium
+async def test_a_class_behind_one_address_is_answered_and_lets_others_in(tmp_path: Path) -> None:
+    async with (
+        member(tmp_path) as (owner, _),
+        guest_of(await new_link(owner, proxy_url="https://chat.example")) as guest,
+    ):
+        first = [
+            await guest.post(CHAT, json=ENDLESS_QUESTION) for _ in range(server.GUEST_REPLIES_MAX)
+        ]
+        # These have their headers while they wait, so that no proxy gives up.
+        rest = [await guest.post(CHAT, json=ENDLESS_QUESTION) for _ in range(60 - len(first))]
+        other = await guest.post(CHAT, json=QUESTION, headers={"X-Forwarded-For": "192.0.2.1"})
+        first[0].close()
+        assert "[DONE]" in await other.text()
+        assert {reply.status for reply in rest} == {200}
+        for reply in (*first, *rest):
+            reply.close()
+        texts = await asyncio.gather(*(call(guest, "POST", CHAT, QUESTION) for _ in range(60)))
+        assert all("[DONE]" in text for text in texts)
 
 
 async def test_idle_connections_give_way(tmp_path, monkeypatch) -> None:
@@ -378,7 +403,8 @@ async def test_a_guests_correction_reaches_the_members_page(tmp_path, monkeypatc
         await api.expect(chat.locator("#guest-qr")).not_to_have_js_property("naturalWidth", 0)
         await chat.get_by_text("The link expires on").wait_for()
 
-        phone = await page.context.new_page()
+        phone = await page.context.browser.new_page(has_touch=True)
+        phone.set_default_timeout(TIMEOUT_MS)
         await phone.set_viewport_size({"width": 320, "height": 640})
         await phone.goto(await chat.locator("#guest-url").inner_text())
         await phone.get_by_text("This connection is not encrypted").wait_for()
@@ -389,6 +415,9 @@ async def test_a_guests_correction_reaches_the_members_page(tmp_path, monkeypatc
         await phone.get_by_label("Your name").fill("<b>Zoë")
         await press(phone, "Send suggestion")
         await phone.get_by_text("Thank you").wait_for()
+        if DEFAULT_BROWSER == "chromium":  # which emulates a touch screen
+            for button in await phone.get_by_role("button").all():
+                assert (await button.bounding_box())["height"] >= 44, await button.inner_text()
         assert await phone.evaluate("document.documentElement.scrollWidth") == 320
         await phone.close()
 

@@ -6,6 +6,9 @@ It stores no conversation, and no route returns what anybody has saved or sugges
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from time import monotonic
 from typing import Annotated, Any
 
@@ -18,7 +21,8 @@ from p2pnet.base import waits
 from p2pnet.base.core import add_count
 from p2pnet.base.units import format_size
 from p2pnet.dht.request_handler import SenderRates
-from p2pnet.errors import NotFoundError
+from p2pnet.errors import NotFoundError, ResourceError
+from p2pnet.http_api import sse
 from p2pnet.http_api.errors import Failure, failure_of
 from p2pnet.http_api.guests.link import GuestLink
 from p2pnet.http_api.http_owner import has_secret
@@ -33,15 +37,18 @@ from p2pnet.net.multiaddr import is_loopback
 
 GUEST_BODY_BYTES_MAX = 64 << 10
 GUEST_REPLY_TOKENS_MAX = 1024
-GUEST_REQUEST_S = 600.0
+GUEST_REQUEST_S = 600.0  # for a reply, from its turn on
+GUEST_QUEUED_S = 1800.0
 GUEST_REPLIES_MAX = 8  # that are generated at once; further questions wait
-# For each IP address:
-GUEST_OPEN_QUESTIONS_MAX = 4
-GUEST_QUESTIONS_PER_MINUTE = 20
-GUEST_SUGGESTIONS_PER_MINUTE = 10
-GUEST_REQUESTS_PER_MINUTE = 900  # a page has a growing reply rendered several times a second
+# For each IP address, which a whole class may share:
+GUEST_OPEN_QUESTIONS_MAX = 100
+GUEST_QUESTIONS_PER_MINUTE = 600
+GUEST_SUGGESTIONS_PER_MINUTE = 120
+GUEST_REQUESTS_PER_MINUTE = 9000  # a page has a growing reply rendered several times a second
 
 _INVALID_LINK = "this link is incomplete, has expired or was revoked: ask for a new one"
+_TOO_BUSY = "the model is too busy: try again later"
+_DEADLINE: ContextVar[asyncio.Timeout] = ContextVar("deadline of a guest's request")
 
 
 class _Question(BaseModel):
@@ -56,6 +63,46 @@ class _Correction(Suggestion):
 
     original: str = ""
     revisions: Annotated[list[Revision], Field(max_length=REVISIONS_MAX)] = []
+
+
+class _Queue:
+    """The questions that are answered or wait.
+
+    An address has only as many in the common queue as are answered at once, so that it cannot keep
+    other addresses waiting for long.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[str, int] = {}  # by IP address
+        self._queued: dict[str, asyncio.Semaphore] = {}
+        self._generating = asyncio.Semaphore(GUEST_REPLIES_MAX)
+
+    @contextmanager
+    def place(self, sender: str) -> Iterator[None]:
+        """Counts an open question, or refuses it."""
+        if self._counts.get(sender, 0) >= GUEST_OPEN_QUESTIONS_MAX:
+            raise web.HTTPTooManyRequests(reason=_TOO_BUSY)
+        add_count(self._counts, sender, 1)
+        self._queued.setdefault(sender, asyncio.Semaphore(GUEST_REPLIES_MAX))
+        try:
+            yield
+        finally:
+            add_count(self._counts, sender, -1)
+            if sender not in self._counts:
+                del self._queued[sender]
+
+    @asynccontextmanager
+    async def turn(self, sender: str) -> AsyncIterator[None]:
+        """Waits until a question that has a `place` may be answered. Raises ResourceError."""
+        async with AsyncExitStack() as held:
+            try:
+                with waits.waiting("the replies to other guests"):
+                    async with asyncio.timeout(GUEST_QUEUED_S):
+                        await held.enter_async_context(self._queued[sender])
+                        await held.enter_async_context(self._generating)
+            except TimeoutError:
+                raise ResourceError(_TOO_BUSY) from None
+            yield
 
 
 class GuestServer:
@@ -76,8 +123,7 @@ class GuestServer:
                 ("requests", GUEST_REQUESTS_PER_MINUTE),
             )
         }
-        self._open_questions: dict[str, int] = {}  # by IP address
-        self._generating = asyncio.Semaphore(GUEST_REPLIES_MAX)
+        self._queue = _Queue()
 
     def app(self) -> web.Application:
         """The server's routes."""
@@ -101,7 +147,8 @@ class GuestServer:
             is_invited = has_secret(request, self._link.token) and not self._link.has_expired
             if request.path not in PAGE_PATHS and not is_invited:
                 raise web.HTTPUnauthorized(reason=_INVALID_LINK)
-            async with asyncio.timeout(GUEST_REQUEST_S):
+            async with asyncio.timeout(GUEST_REQUEST_S) as deadline:
+                _DEADLINE.set(deadline)
                 return await handler(request)
         except web.HTTPRequestEntityTooLarge:
             limit = format_size(GUEST_BODY_BYTES_MAX)
@@ -112,7 +159,7 @@ class GuestServer:
         except TimeoutError:
             if request.writer.output_size and request.transport:  # too late for a status
                 request.transport.abort()
-            failure = Failure(503, "the model is too busy: try again later")
+            failure = Failure(503, _TOO_BUSY)
         except Exception as error:
             if request.transport is None:  # the guest has disconnected
                 raise
@@ -131,22 +178,22 @@ class GuestServer:
             raise NotFoundError("guests cannot use that model: reload the page")
         fixed = {"stream": True, "truncation": "auto", "max_tokens": GUEST_REPLY_TOKENS_MAX}
         params = ChatRequest.model_validate(question.model_dump() | fixed)
-        sender = self._sender(request)
-        if self._open_questions.get(sender, 0) >= GUEST_OPEN_QUESTIONS_MAX:
-            raise web.HTTPTooManyRequests(reason="wait for the replies to your other questions")
-        add_count(self._open_questions, sender, 1)
-        try:
-            return await self._reply_in_turn(request, params)
-        finally:
-            add_count(self._open_questions, sender, -1)
+        with self._queue.place(self._sender(request)):
+            events = self._reply_in_turn(request, params)
+            return await sse.stream(request, events, lambda why: [why.for_openai()])
 
-    async def _reply_in_turn(self, request: web.Request, params: ChatRequest) -> web.StreamResponse:
-        with waits.waiting("the replies to other guests"):
-            await self._generating.acquire()
-        try:
-            return await self._api.reply(request, params)
-        finally:
-            self._generating.release()
+    async def _reply_in_turn(
+        self, request: web.Request, params: ChatRequest
+    ) -> AsyncGenerator[sse.Event | str, None]:
+        """It waits within the stream, whose keep-alives stop proxies and phones from giving up."""
+        deadline, now = _DEADLINE.get(), asyncio.get_running_loop().time
+        deadline.reschedule(now() + GUEST_QUEUED_S + GUEST_REQUEST_S)
+        async with self._queue.turn(self._sender(request)):
+            deadline.reschedule(now() + GUEST_REQUEST_S)
+            completion = await self._api.chat_completion(request, params)
+            async with aclosing(completion.chunks()) as chunks:
+                async for chunk in chunks:
+                    yield chunk
 
     async def suggest(self, request: web.Request) -> web.Response:
         """POST /suggestions: leaves {"name", "prompt", "reply"} for the node's owner."""
@@ -168,7 +215,7 @@ class GuestServer:
 
     def _spend(self, request: web.Request, what: str) -> None:
         if not self._rates[what].spend(self._sender(request), 1, monotonic()):
-            raise web.HTTPTooManyRequests(reason=f"you have sent too many {what}: wait a minute")
+            raise web.HTTPTooManyRequests(reason=f"too many {what} came from here: wait a minute")
 
     def _sender(self, request: web.Request) -> str:
         """The guest's IP address. Only a proxy on this machine is believed about it."""
