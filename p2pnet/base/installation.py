@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import sysconfig
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.machinery import PathFinder
@@ -75,6 +76,12 @@ def needs_package(what: object, package: str, alternative: str = "") -> Iterator
         if alternative:
             advice += f", or {alternative}"
         raise UsageError(f"{what} needs the package {package}: {advice}") from None
+
+
+def program_command(name: str, *arguments: str) -> str:
+    """The command for a dependency's program, which uv and pipx do not put on the PATH."""
+    beside = shutil.which(name, path=sysconfig.get_path("scripts"))
+    return command_line(name if shutil.which(name) or not beside else beside, *arguments)
 
 
 def _uv_install(*arguments: str) -> str:

@@ -19,6 +19,7 @@ from urllib.parse import unquote
 
 from p2pnet.base.current_work import StatusLine
 from p2pnet.base.datadir import write_shared
+from p2pnet.base.installation import program_command
 from p2pnet.base.redaction import redacted
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.units import format_size
@@ -85,12 +86,17 @@ def location_of(place: str) -> Location | None:
 
 # Errors
 
-_ADVICE_IF_MISSING = {
-    "dataset": "check the name, and for a private one log in with `hf auth login`",
-    "model": (
+
+def _login() -> str:
+    return f"`{program_command('hf', 'auth', 'login')}`"
+
+
+def _advice_if_missing(repo: Repository) -> str:
+    if repo.kind == "dataset":
+        return f"check the name, and for a private one log in with {_login()}"
+    return (
         "give the directory of a checkpoint (with config.json and *.safetensors), or a .gguf file"
-    ),
-}
+    )
 
 
 class _UnreachableError(UsageError):
@@ -111,12 +117,12 @@ def hub_errors(repo: Repository) -> Iterator[None]:
     except errors.GatedRepoError:
         raise UsageError(
             f"{repo.name} is gated: accept its terms on its page of the Hugging Face "
-            "hub, then log in here with `hf auth login`"
+            f"hub, then log in on this machine with {_login()}"
         ) from None
     except (errors.RepositoryNotFoundError, errors.HFValidationError):
         raise NotFoundError(
             f"there is no {repo.name} here, and no {repo.kind} of that name on the Hugging Face "
-            f"hub: {_ADVICE_IF_MISSING[repo.kind]}"
+            f"hub: {_advice_if_missing(repo)}"
         ) from None
     except errors.RevisionNotFoundError:
         raise UsageError(
@@ -142,14 +148,14 @@ def _explained(repo: str, error: BaseException) -> UsageError:
     if status in (401, 403):
         return UsageError(
             f"the Hugging Face hub denies access to {repo} ({answer}): give your token access to "
-            "it, or log in with another one by `hf auth login`"
+            f"it, or log in with another one by {_login()}"
         )
     if status != 429:
         kind = _UnreachableError if status >= 500 else UsageError
         return kind(f"{failed}: the hub says {answer}")
     found = _UnreachableError(
         f"the Hugging Face hub limits your requests ({answer}): try again in a few minutes, or log "
-        "in with `hf auth login` for a higher limit"
+        f"in with {_login()} for a higher limit"
     )
     asked = f"{headers.get('RateLimit', '')};t={headers.get('Retry-After', '')};t=10"
     found.wait_s = float(re.findall(r"\bt=(\d+)", asked)[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 import pytest
@@ -65,8 +66,11 @@ def test_the_token_opens_a_private_dataset_and_goes_nowhere_else(
     assert texts(f"{mock_hub.storage_url}/{commit}/a/x2.jsonl") == "x2"
     assert {token for _, token in mock_hub.downloads} == {None}
     monkeypatch.setenv("HF_TOKEN", "hf_other")
-    with pytest.raises(UsageError, match="for a private one log in"):
+    monkeypatch.setenv("PATH", "")  # `uv tool install` links only p2pnet's own program
+    with pytest.raises(UsageError, match="for a private one log in") as refused:
         texts("ann/set")
+    program, *arguments = shlex.split(str(refused.value).split("`")[1])
+    assert (Path(program).is_file(), arguments) == (True, ["auth", "login"])
 
 
 def test_a_new_commit_is_read_and_an_old_one_can_be_pinned(
