@@ -9,6 +9,7 @@ says why. `community/state` is what `p2pnet status` prints.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -37,6 +38,7 @@ from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.inspection.job_timeline import job_timeline, timeline_json
 from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.excerpts import Statuses, original_of
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
@@ -145,9 +147,13 @@ class CommunityPoller:
     # The parts
 
     async def _summary(self, community: Community) -> dict[str, Any]:
-        known = {"id": community.community_id, "name": community.name}
+        known: dict[str, Any] = {"id": community.community_id, "name": community.name}
+        present = {each.peer_id for each in await self._session.present_member_records()}
+        known["trusted_offline"] = len(set(community.trusted) - present)
+        # A node learns of its ban before the trusted nodes seem to be gone, so this is read last.
+        known["refused"] = (await self._session.info()).why_refused
         if community.charter is None:
-            return known | {"found": False, "refused": (await self._session.info()).why_refused}
+            return known | {"found": False}
         community = replace(community, replaced=self._replaced)
         live = await self._session.live_member_records()
         row = await communities.invite(self._session)
@@ -249,7 +255,7 @@ class CommunityPoller:
         return self._proposed_data(), self._actions_done()
 
     async def _data(self, community: Community) -> dict[str, Any]:
-        """The datasets in the training mix and in open proposals, by id."""
+        """The datasets in the training mix and in open proposals, and their originals, by id."""
         if not (wanted := [*community.mix, *self._proposed_data()]):
             return {}
         community = await with_withdrawals(self._session, community)
@@ -257,13 +263,20 @@ class CommunityPoller:
         held, statuses = await datasets.held_by_trusted(self._session, community)
         if statuses is None:
             raise UnreachableError(NO_TRUSTED)
+        listed = (held[each][0] for each in wanted if each in held)
+        originals = {original_of(each, statuses).dataset_id for each in listed}
+        wanted += sorted(originals.intersection(held).difference(wanted))
         described = await _describe(self._session, wanted, held, statuses)
         self._replaced = community.replaced
         return described
 
 
-async def waiting_datasets(session: Session) -> list[dict[str, Any]]:
-    """The contributions that have never been in the training mix, even in part, oldest first."""
+async def waiting_datasets(session: Session, *, or_removed: bool = False) -> list[dict[str, Any]]:
+    """The contributions that have never been in the training mix, even in part, oldest first.
+
+    Args:
+        or_removed: those follow that a governor has removed, and could accept again.
+    """
     if (community := await session.community()) is None:
         return []
     held, statuses = await datasets.held_by_trusted(session, community)
@@ -277,8 +290,22 @@ async def waiting_datasets(session: Session) -> list[dict[str, Any]]:
         if states[each.dataset_id] in ("new", "proposed")
         if original_of(each, statuses).dataset_id == each.dataset_id
     ]
-    described = await _describe(session, waiting, held, statuses)
-    return [{"id": name, **row} for name, row in described.items()]
+    removed = _removed(found, statuses, states) if or_removed else []
+    described = await _describe(session, waiting + removed, held, statuses)
+    return [{"id": name, **row, "is_removed": name in removed} for name, row in described.items()]
+
+
+def _removed(
+    oldest_first: Sequence[OpenDataset], statuses: Statuses, states: Mapping[str, str | None]
+) -> list[str]:
+    """Of each contribution whose versions and excerpts are all removed, the newest whole one."""
+    versions = defaultdict[str, list[str]](list)
+    rows = [(each.dataset_id, original_of(each, statuses)) for each in oldest_first]
+    for name, original in sorted(rows, key=lambda row: row[0] == row[1].dataset_id):
+        if states[name]:
+            key = original.author if original.are_chat_examples else original.dataset_id
+            versions[key].append(name)
+    return [ids[-1] for ids in versions.values() if all(states[it] == "removed" for it in ids)]
 
 
 async def _describe(

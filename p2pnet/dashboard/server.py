@@ -45,7 +45,13 @@ from p2pnet.http_api.access import Access
 from p2pnet.http_api.examples import ExampleRoutes
 from p2pnet.http_api.guests.routes import GuestRoutes
 from p2pnet.http_api.http_owner import Owner, is_secret
-from p2pnet.http_api.http_server import listen, parse_address, rejection_reason, run_app
+from p2pnet.http_api.http_server import (
+    check_browsers_allow,
+    listen,
+    parse_address,
+    rejection_reason,
+    run_app,
+)
 from p2pnet.http_api.page import owner_url
 from p2pnet.http_api.server import HTTP_BODY_BYTES_MAX, Api
 from p2pnet.inspection.explain import explain
@@ -311,9 +317,9 @@ class Dashboard:
         return web.Response(text=credited.as_csv(rows), content_type="text/csv", headers=header)
 
     async def contributions(self, request: web.Request) -> web.Response:
-        """GET /contributions: the datasets that wait for a governor."""
+        """GET /contributions: the datasets that wait for a governor, and the removed ones."""
         async with asyncio.timeout(FIRST_VIEW_S):
-            return web.json_response(await waiting_datasets(self._session))
+            return web.json_response(await waiting_datasets(self._session, or_removed=True))
 
     async def rejections(self, request: web.Request) -> web.Response:
         """GET /rejections: the owner's datasets that a governor has lately rejected."""
@@ -351,7 +357,8 @@ async def _file(request: web.Request) -> web.Response:
 
 def listen_on_loopback(address: str) -> socket.socket:
     """Returns a listening socket for a loopback HOST:PORT; raises UsageError."""
-    host, _ = parse_address(address)
+    host, port = parse_address(address)
+    check_browsers_allow(port)
     if not is_loopback(host):
         raise UsageError(
             f"others can reach {host}, and the dashboard is for this machine only: use "

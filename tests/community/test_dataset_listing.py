@@ -39,6 +39,16 @@ async def test_removed_data_never_looks_new(tmp_path: Path) -> None:
         assert (await club.bob.dataset(bobs))["state"] == "removed"
         assert await waiting_datasets(club.ann.session) == []
 
+        async def offered() -> dict[str, bool]:
+            rows = await waiting_datasets(club.ann.session, or_removed=True)
+            return {row["id"]: row["is_removed"] for row in rows}
+
+        assert await offered() == {eves: True, bobs: True}
+        newer = await contribute(club.bob, B)
+        assert await offered() == {newer: False, eves: True}
+        await club.propose(add_data=[newer, eves])
+        assert await offered() == {}
+
 
 async def test_internal_datasets_are_listed_on_request_and_hide_nothing(tmp_path: Path) -> None:
     async with community(tmp_path) as club:

@@ -300,12 +300,23 @@ def test_a_governor_imports_another_base_model_and_trains_on_it(page: browsers.P
     show(page, view, GOVERNOR)
     dialog = page.get_by_role("dialog")
     page.get_by_role("button", name="Change the base model").click()
+    browsers.expect(page.locator("#models-title")).to_be_in_viewport()
     page.get_by_role("button", name="Choose", exact=True).click()
     browsers.expect(dialog.get_by_label("Its name in the community")).to_have_value("smol2")
     for section, start in (("Releases", "qwen"), ("Training", "smol")):
         dialog.get_by_role("button", name="Cancel").click()
         page.get_by_role("region", name=section).get_by_role("button", name="Train").click()
         browsers.expect(dialog.get_by_label("Start from")).to_have_value(start)
+
+
+def test_a_dialog_never_shows_the_previous_ones_command(page: browsers.Page) -> None:
+    show(page, community("club"), GOVERNOR | {"governing/commands/remove": {"command": "p2pnet a"}})
+    page.get_by_role("button", name="Remove").first.click()
+    browsers.expect(page.locator("#action-command")).to_have_text("p2pnet a")
+    page.get_by_role("button", name="Cancel").click()
+    page.route("**/commands/stop", lambda _: None)  # it never answers
+    page.get_by_role("button", name="Stop").click()
+    assert page.locator("#action-command").text_content() == ""
 
 
 def test_a_governor_with_an_earlier_runs_token_is_told_what_to_do(page: browsers.Page) -> None:

@@ -20,6 +20,7 @@ _FORMS = {
     "sentence": re.compile(r".*\s.*[.!]|.*\u3002", re.DOTALL),
     "number": re.compile(r"[\W_]*\d[\W\d_]*"),
 }
+_PROSE = ("sentence", "")  # one column may have both
 
 
 def certain_columns(rows: Sequence[Cells]) -> Columns:
@@ -42,7 +43,9 @@ def starts_with_example(table: Table) -> bool:
     first = {at: _form(name) for at, name in enumerate(table.header.names) if name}
     rows = islice(table.cell_lists(), FIRST_ROWS)
     below = {(at, _form(cell)) for _, cells in rows for at, cell in enumerate(cells) if cell}
-    return any(first.values()) and set(first.items()) <= below
+    is_alike = any(form and (at, form) in below for at, form in first.items())
+    below |= {(at, other) for at, form in below if form in _PROSE for other in _PROSE}
+    return is_alike and set(first.items()) <= below
 
 
 def _are_questions(cells: Sequence[str]) -> bool:

@@ -12,7 +12,6 @@ import {baseModels, drawTraining, jobs, trainButton} from "./training.js";
 import {drawUpload} from "./upload.js";
 import {whyRefused} from "./welcome.js";
 
-const isOffline = ({id}) => view.members && isGone(id);
 const chatButton = {label: "Open the chat", onclick: () => { location.hash = "/chat"; }};
 const count = number => number.toLocaleString();
 
@@ -42,10 +41,10 @@ function about({members, governors, threshold}) {
   return `${plural(members, "member")} online. Governed by ${governors.map(each => each.name || name(each.id)).join(", ")}${quorum}.`;
 }
 
-function warning({found, trusted}) {
+function warning({found, trusted, trusted_offline = 0}) {
   if (whyRefused()) return `The community refuses this machine, as ${whyRefused()}.`;
   if (!found) return "This community's charter has not been found yet. Wait until its members are online, or ask one for a new link.";
-  const online = trusted.filter(each => !isOffline(each)).length;
+  const online = trusted.length - trusted_offline;
   return online > trusted.length / 2 ? "" : `Trusted nodes online: ${online} of ${trusted.length}. Training stops until a majority is back.`;
 }
 

@@ -24,7 +24,12 @@ export function needsModel() {
 /** The button that shows or hides the models, once the community has one. */
 export const changeModelButton = () => isGovernor() && ownNetworks().some(network => network.is_language_model) && {
   label: isChoosing ? "Keep the base model" : "Change the base model",
-  onclick: () => { isChoosing = !isChoosing; redraw(); },
+  onclick: () => {
+    isChoosing = !isChoosing;
+    drawModels();
+    $("models-section").scrollIntoView({block: "nearest"});  // it opens above this button
+    redraw();
+  },
 };
 
 function openImport(subject, values) {
@@ -50,7 +55,7 @@ export function drawModels() {
     };
   });
   setRows($("models"), [...offered, {
-    key: "other", name: "Another model", details: ["One from Hugging Face, such as a Qwen, Gemma or Llama."],
+    key: "other", name: "Another model", details: ["One from Hugging Face, such as a Qwen. Gemma and Llama are gated: they need an account there, and a login in a terminal."],
     buttons: [{label: "Name a model", onclick: () => openImport("", {name: "base"})}],
   }]);
   const advice = fitting.length < MODELS.length ? " For a larger model, close other programs and start the node again, or give it more with --memory." : "";

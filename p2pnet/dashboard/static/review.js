@@ -30,12 +30,14 @@ const refreshOnChange = keepCurrent(async () => {
   }
 });
 
-/** The contributions that no governor has accepted or proposed. */
-export function waiting() {
+/** The contributions that are neither in the mix nor proposed for it. */
+function unaccepted() {
   const proposed = part("community", "decisions")?.proposals.flatMap(proposal => proposal.added_data) ?? [];
   const taken = new Set([...proposed, ...view.community.mix.map(([id]) => id)].flatMap(id => [id, datasetOf(id)?.excerpt_of]));
   return (contributions ?? []).filter(row => !taken.has(row.id));
 }
+
+export const waiting = () => unaccepted().filter(row => !row.is_removed);
 
 /** Authors can withdraw their data, and governors that of other members. */
 const canWithdraw = ({author}) => !!owner && (author == owner.key || (isGovernor() && !view.community.governors.some(({id}) => id == author)));
@@ -50,13 +52,15 @@ function withdrawButton(id, dataset, examples) {
 
 /** The button that opens a dataset. Outside the mix, only governors and its author may read one. */
 export function reviewButton(id, isNamed = false) {
-  const offered = waiting().find(row => row.id == id), dataset = offered ?? datasetOf(id);
+  const offered = unaccepted().find(row => row.id == id), dataset = offered ?? datasetOf(id);
   const isInMix = view.community.mix.some(([each]) => each == id);
   const isAccepted = part("community", "decisions")?.proposals.some(each => each.added_data.includes(id) && each.signatures.includes(owner?.key));
   const canDecide = offered && isGovernor(), canChange = isGovernor() && (isInMix || isAccepted);
+  // An excerpt lacks the examples that a governor may want to put back.
+  const shownId = canChange && datasetOf(dataset?.excerpt_of) ? dataset.excerpt_of : id;
   return owner && dataset && (isInMix || isGovernor() || dataset.author == owner.key) && {
     label: canDecide ? "Review" : isNamed ? `Read ${dataset.name} …${id.slice(-4)}` : "Read",
-    onclick: () => openReview({id, ...dataset}, {canDecide, canChange}),
+    onclick: () => openReview({id: shownId, ...(offered ?? datasetOf(shownId))}, {canDecide, canChange, listedId: id}),
   };
 }
 
@@ -65,6 +69,7 @@ function rowOf(id, dataset, weight = 1, moreButtons = []) {
     key: id, name: dataset ? offerText(dataset) : id,
     badges: [dataset?.by && dataset.by.id == me()?.id && "you"],
     details: [dataset ? fileText({id, ...dataset}) : dataset === null && "no online trusted node has it",
+      dataset?.is_removed && "A governor has removed it from the training data.",
       dataset?.excerpt_of && "A governor has left out the rest.", weight != 1 && `weight ${weight}`],
     buttons: [reviewButton(id), ...moreButtons, dataset && withdrawButton(id, dataset)],
   };
@@ -73,7 +78,8 @@ function rowOf(id, dataset, weight = 1, moreButtons = []) {
 export function drawData() {
   const {mix} = view.community, isLoaded = part("community", "data");
   refreshOnChange(mix, !!owner);
-  setRows($("waiting"), [...waiting().map(row => rowOf(row.id, row)), ...rejections.map(({dataset_id, name, text}) =>
+  const listed = unaccepted().filter(row => !row.is_removed || isGovernor() || row.author == owner?.key);
+  setRows($("waiting"), [...listed.map(row => rowOf(row.id, row)), ...rejections.map(({dataset_id, name, text}) =>
     ({key: dataset_id, name, badges: ["rejected"], details: [text], buttons: []}))]);
   setText($("waiting-note"), problem || (!contributions ? "Asking peers…" : waiting().length ? "" : "Nothing is waiting."));
   setRows($("data"), (isLoaded ? mix : []).map(([id, weight]) => rowOf(id, datasetOf(id), weight, [
@@ -85,7 +91,7 @@ export function drawData() {
 // One dataset
 
 let reading = new AbortController();
-let review = null;  // {row, canDecide, canChange}, and once it is read: the `leftOut` examples' numbers, and those `before`
+let review = null;  // {row, canDecide, canChange, listedId}, and once it is read: the `leftOut` examples' numbers, and those `before`
 
 async function openReview(row, rights) {
   reading.abort();
@@ -104,22 +110,23 @@ async function openReview(row, rights) {
 }
 
 async function offerDecision() {
-  const {row, canDecide, canChange, leftOut = [], before} = review, without = [...leftOut].sort((a, b) => a - b), kept = row.samples - without.length;
+  const {row, canDecide, canChange, listedId, leftOut = [], before} = review, without = [...leftOut].sort((a, b) => a - b), kept = row.samples - without.length;
   const values = review.values = {dataset: row.id, ...((without.length || before?.size) && {without})};
   const decide = (kind, given) => () => {
     $("review").close();
     openAction(kind, offerText(row), given);
   };
-  $("review-add").hidden = !canDecide && !without.length;
-  if ($("review-add").hidden) return;
-  const label = without.length ? `${canDecide ? "Accept" : "Keep"} ${kept.toLocaleString()} of ${row.samples.toLocaleString()}` : "Accept";
   const chosen = without.filter(number => !before?.has(number));
+  $("review-add").hidden = !canDecide && !chosen.length && without.length == (before?.size ?? 0);
+  if ($("review-add").hidden) return;
+  const label = without.length || !canDecide ? `${canDecide ? "Accept" : "Keep"} ${kept.toLocaleString()} of ${row.samples.toLocaleString()}` : "Accept";
   const withdrawal = chosen.length && withdrawButton(row.id, row, chosen), governs = canDecide || canChange;
   $("review-command").closest(".terminal").hidden = !governs;
   if (!governs) return setButtons($("review-buttons"), [withdrawal]);
   setButtons($("review-buttons"), [
     withdrawal,
-    canDecide ? {label: "Reject", onclick: decide("reject", {dataset: row.id})} : !kept && {label: "Remove", onclick: decide("remove", {dataset: row.id})},
+    canDecide && !row.is_removed && {label: "Reject", onclick: decide("reject", {dataset: row.id})},
+    !canDecide && !kept && {label: "Remove", onclick: decide("remove", {dataset: listedId})},
     kept && {label, style: "primary", onclick: decide("accept", values)},
   ]);
   setCode($("review-command"), "");
@@ -150,7 +157,7 @@ function summaryLines(summary) {
   if (!summary) return ["It was not checked for duplicates or overlap, since it has no conversations or is too large."];
   const {repeated, in_mix, in_validation, validation, replaces, removed, gaps, left_out = []} = summary;
   return [
-    replaces && `It replaces ${replaces}: ${plural(summary.new, "example")} added, ${removed} removed.`,
+    replaces && (summary.new || removed) && `It replaces ${replaces}: ${plural(summary.new, "example")} added, ${removed} removed.`,
     left_out.length && `Left out by a governor before: ${plural(left_out.length, "example")}.`,
     repeated || in_mix ? `Duplicates: ${repeated} among these, ${in_mix} of accepted examples.` : "It has no duplicates.",
     validation.length && `Overlap with ${validation.join(", ")}: ${plural(in_validation, "example")}.`,

@@ -1,6 +1,6 @@
 // The first page of a node that is in no community yet: it founds one, or joins one by its link.
 
-import {$, me, part, reason, redraw, sentence, setButtons, setText, view} from "./common.js";
+import {$, me, reason, redraw, sentence, setButtons, setText, view} from "./common.js";
 import {openAction} from "./actions.js";
 import {connections} from "./changes.js";
 import {valuesIn} from "./fields.js";
@@ -12,7 +12,7 @@ let restart = null;  // while the node restarts: {before, connections, timer, is
 export const isRestarting = () => !!restart;
 const isJoining = () => !!restart?.isJoining;
 
-export const whyRefused = () => view.community?.refused || part("community", "state")?.refused;
+export const whyRefused = () => view.community?.refused;
 
 /** A node that has not reached its community, or is refused by it, may need another link. */
 export const isWelcome = () => !!owner && (isJoining() || !!view.no_community || view.community?.found === false || !!whyRefused());

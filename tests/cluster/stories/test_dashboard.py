@@ -93,6 +93,7 @@ def test_dashboard_is_local_and_cannot_govern_without_its_token(watched: Watched
     assert table.startswith("name,peer_id,steps,flops_per_sample,stored_bytes\n,12D3Ko")
     refused = watched.swarm.cli("join", "--dashboard", "0.0.0.0:0").sentence()
     assert "for this machine only" in refused
+    assert "browsers refuse" in watched.swarm.cli("join", "--dashboard", ":6000").sentence()
 
 
 def test_command_opens_the_nodes_dashboard_or_serves_its_own(watched: Watched) -> None:
