@@ -222,7 +222,10 @@ async def test_idle_connections_give_way(tmp_path, monkeypatch) -> None:
 
 
 @pytest.mark.medium
-async def test_a_request_outlasts_the_idle_connections_of_sixty_guests(tmp_path: Path) -> None:
+async def test_a_request_outlasts_idle_connections(tmp_path: Path, monkeypatch) -> None:
+    # Closing an idle connection can still fail a request that has just been sent on it.
+    assert routes.GUEST_CONNECTIONS_MAX > 60 * 6, "sixty browsers lose none"
+    monkeypatch.setattr(routes, "GUEST_CONNECTIONS_MAX", 20)
     async with member(tmp_path) as (owner, _), guest_of(shown := await new_link(owner)) as guest:
         busy, body = await asyncio.open_connection("127.0.0.1", shown["port"]), b'{"text": "Hi"}'
         busy[1].write(
@@ -230,8 +233,8 @@ async def test_a_request_outlasts_the_idle_connections_of_sixty_guests(tmp_path:
             f"Authorization: {guest.headers['Authorization']}\r\n\r\n".encode()
         )
         await call(guest, "GET", "/v1/models")
-        idle = [await asyncio.open_connection("127.0.0.1", shown["port"]) for _ in range(60 * 6)]
-        assert await idle[60 * 6 - routes.GUEST_CONNECTIONS_MAX][0].read() == b""
+        idle = [await asyncio.open_connection("127.0.0.1", shown["port"]) for _ in range(30)]
+        assert await idle[30 - routes.GUEST_CONNECTIONS_MAX][0].read() == b""
         busy[1].write(body)
         assert await busy[0].readline() == b"HTTP/1.1 200 OK\r\n"
         for _, writer in (busy, *idle):

@@ -22,7 +22,7 @@ from p2pnet.language.feedback.suggestions import Suggestions
 
 logger = logging.getLogger(__name__)
 
-GUEST_CONNECTIONS_MAX = 256
+GUEST_CONNECTIONS_MAX = 450  # a browser keeps six, and Linux usually allows a process 1,024
 GUEST_LISTEN_EVERY_S = 10.0  # after a boot, the node may start before its network
 GUEST_EXPIRY_CHECK_S = 10.0  # a timer would not count the time for which the machine sleeps
 
