@@ -161,12 +161,12 @@ class _Runner:
     def do_save(self, step: int, vnodes: Collection[str]) -> dict[str, bytes]:
         return {vnode: self._states[vnode] for vnode in vnodes}
 
-    def do_continue(self, stage: Any, nodes: Sequence[str], chunks: Sequence[Any], *_: Any) -> Any:
+    def do_pack(self, stage: Any, nodes: Sequence[str], pack: Any) -> Any:
         """Gives all targets a loss that falls with the steps."""
         self._meter.owe(TRAINING, _FORWARD_SHARE * self._meter.costs.sample_s)
-        return [{node: self._output(node, len(each.targets)) for node in nodes} for each in chunks]
+        return {node: self._output(node, len(pack.targets)) for node in nodes}
 
     def _output(self, node: str, tokens: int) -> Any:
         if node == self.graph.head:
             return np.full((tokens, 2), 1 / (1 + self.step), np.float32)
-        return np.zeros((1, tokens, self.graph.node(node).output.shape[-1]), np.float32)
+        return np.zeros((tokens, 1, self.graph.node(node).output.shape[-1]), np.float32)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Protocol, TypeVar
@@ -40,6 +41,20 @@ async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_
             await work(item)
 
     await all_of(worker() for _ in range(at_once))
+
+
+async def in_order(work: Iterable[Coroutine[Any, Any, T]], at_once: int) -> AsyncGenerator[T, None]:
+    """Yields the results of coroutines in order, and runs up to `at_once` of the next ones."""
+    pending = deque[asyncio.Task[T]]()
+    try:
+        for one in work:
+            pending.append(asyncio.create_task(one))
+            if len(pending) == at_once:
+                yield await pending.popleft()
+        while pending:
+            yield await pending.popleft()
+    finally:
+        await cancel_all(pending)
 
 
 async def ask_each(keys: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> dict[str, T]:

@@ -11,10 +11,12 @@ from typing import Any
 import numpy as np
 
 from p2pnet.base.progress_shell import report_progress
+from p2pnet.base.tasks import in_order
 from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.batched import samples_per_request
+from p2pnet.client.inference.pack_sender import LIMIT_S
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
-from p2pnet.client.inference.scoring import LIMIT_S, SampleScorer
+from p2pnet.client.inference.scoring import SampleScorer
 from p2pnet.data.fitting import fitted
 from p2pnet.data.packing import sample_lengths
 from p2pnet.errors import UsageError
@@ -90,24 +92,31 @@ async def _score_samples(
 ) -> AsyncGenerator[tuple[int, Metrics], None]:
     """Yields the number of samples done and the last one's metrics, which the hosts compute."""
     tokens = next(iter(x.values())) if isinstance(x, Mapping) else x
-    for row in range(len(y)):
+
+    async def score(row: int) -> tuple[int, Array, Array]:
         targets = y[row : row + 1]
-        if not (length := int(sample_lengths(targets)[0])):
-            continue
-        if length > graph.context_tokens:
+        if (length := int(sample_lengths(targets)[0])) > graph.context_tokens:
             raise UsageError(
                 f"sample {row} has {length} tokens, but the context of {graph.name} is "
                 f"{graph.context_tokens}: shorten it"
             )
-        scores = await scorer.score(tokens[row : row + 1][0, :length], targets[0, :length])
-        predicted, actual = scores[:, 1].astype(np.int64), targets[targets != IGNORED]
-        if errors is not None:
-            errors.add_classes(predicted, actual)
-            errors.add_reply(row, predicted, targets[0, :length])
-        loss = float(scores[:, 0].mean(dtype=np.float64))
-        if losses is not None:
-            losses[row] = loss * len(actual)
-        yield row + 1, Metrics(loss, int((predicted == actual).sum()), len(actual))
+        targets = targets[0, :length]
+        if not length:
+            return row, targets, targets
+        return row, targets, await scorer.score(tokens[row : row + 1][0, :length], targets)
+
+    async with aclosing(in_order(map(score, range(len(y))), scorer.at_once)) as scored:
+        async for row, targets, scores in scored:
+            if not len(targets):
+                continue
+            predicted, actual = scores[:, 1].astype(np.int64), targets[targets != IGNORED]
+            if errors is not None:
+                errors.add_classes(predicted, actual)
+                errors.add_reply(row, predicted, targets)
+            loss = float(scores[:, 0].mean(dtype=np.float64))
+            if losses is not None:
+                losses[row] = loss * len(actual)
+            yield row + 1, Metrics(loss, int((predicted == actual).sum()), len(actual))
 
 
 async def _score_batches(

@@ -8,11 +8,14 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from model_families import MODELS, saved
 
+from p2pnet.base.tasks import all_of
 from p2pnet.client import submission
-from p2pnet.client.inference.routing import InferenceRouter, TokenChunk
+from p2pnet.client.inference.pack_sender import PackSender
+from p2pnet.client.inference.routing import EvictedError, InferenceRouter, TokenChunk
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.language.generation.label_decoding import LabelTrie
 from p2pnet.language.import_export import States, network_of
 from p2pnet.records.manifest import Terms
 from p2pnet.training.evaluation import ErrorMetrics, evaluate
@@ -80,7 +83,7 @@ async def test_a_lost_session_gives_the_same_loss(tmp_path):
 
         async def lose(host, request, *rest, **options):
             is_forward = isinstance(request, vnode_pb2.ForwardRequest)
-            if is_forward and request.position == 256 and not lost:
+            if is_forward and request.segments[0].position == 256 and not lost:
                 lost.append(request.session)
                 request.session = b"unknown"
             return await hop(host, request, *rest, **options)
@@ -99,7 +102,67 @@ async def test_invalid_samples_are_refused(tmp_path):
             await evaluate(router, ones, ones, 0)
         with pytest.raises(UsageError, match="every target is -100"):
             await evaluate(router, ones, -100 * ones, 0)
-        for targets in (1,), (1, 96), (1, -1), (-100, -100):
-            chunk = TokenChunk(b"session", 0, targets=targets)
-            with pytest.raises(RefusedError, match="the targets do not fit"):
-                await router.try_once({"tokens": ones[:, :2]}, chunk)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "segments", "targets", "error", "why"),
+    [
+        (2, [], (1, 1), RefusedError, "a pack for lm has up to 128 tokens"),
+        (2, [{"tokens": 2}], (1,), RefusedError, "a pack for"),
+        (3, [{"tokens": 2}], (1, 1), RefusedError, "a pack for"),
+        (2, [{"tokens": 2}, {}], (1, 1), RefusedError, "a pack for"),
+        (33, [{"tokens": 1}] * 33, (1,) * 33, RefusedError, "a pack for"),
+        (2, [{"tokens": 1, "position": 150}] * 2, (1, 1), RefusedError, "a pack for"),
+        (2, [{"tokens": 2}], (1, 96), RefusedError, "do not fit the tokens"),
+        (2, [{"tokens": 2}], (1, -2), RefusedError, "do not fit the tokens"),
+        (1, [{"tokens": 1, "choices": [96]}], (-1,), RefusedError, "do not fit the tokens"),
+        (1, [{"tokens": 1, "position": 3}], (-1,), EvictedError, "evicted before token 3"),
+        (1, [{"tokens": 1, "position": 1, "source": 1}], (-1,), EvictedError, "evicted"),
+    ],
+)
+@pytest.mark.medium
+async def test_invalid_packs_are_refused(tmp_path, tokens, segments, targets, error, why):
+    async def send(tokens, segments, targets):
+        segments = tuple(vnode_pb2.Segment(**each) for each in segments)
+        chunk = TokenChunk(b"session", 0, segments=segments, targets=targets)
+        await router.try_once({"tokens": np.ones((tokens, 1), np.int64)}, chunk)
+
+    async with MemorySwarm(tmp_path / "swarm", "ab") as swarm:
+        _, _, router = await hosted(swarm, tmp_path / "model", "llama")
+        await send(2, [{"tokens": 2}], (1, 1))
+        with pytest.raises(EvictedError):  # a chunk cannot read the caches of packs
+            await router.try_once({"tokens": np.ones((1, 1), np.int64)}, TokenChunk(b"session", 1))
+        with pytest.raises(error, match=why):
+            await send(tokens, segments, targets)
+
+
+@pytest.mark.medium
+async def test_two_hosts_choose_transformers_labels_for_many_rows_at_once(tmp_path):
+    labels = LabelTrie({"a": [1, 2, 0], "b": [1, 3, 4, 0], "c": [1, 3, 5, 0], "d": [6, 0]})
+    random = np.random.default_rng(0)
+    prompts = [[7, 8, *random.integers(3, 90, 3 + row % 9).tolist()] for row in range(60)]
+
+    def greedy(prompt):
+        rest, probability = labels, 1.0
+        while choices := list(rest.branches):
+            with torch.no_grad():
+                logits = model(torch.tensor([prompt + rest.prefix])).logits[0, -1, choices]
+            rest = rest.branches[choices[logits.argmax()]]
+            probability *= logits.softmax(0).max().item()
+        return rest.label, pytest.approx(probability, abs=1e-4)
+
+    async with MemorySwarm(tmp_path / "swarm", "ab") as swarm:
+        model, session, router = await hosted(swarm, tmp_path / "model", "llama")
+        hop, packs = session.hop, []
+
+        async def counted(host, request, *rest, **options):
+            if isinstance(request, vnode_pb2.ForwardRequest):
+                packs.append(request)
+            return await hop(host, request, *rest, **options)
+
+        session.hop, sender = counted, PackSender(router, 0)
+        found = await all_of(sender.run(labels.choose(prompt, 300)) for prompt in prompts)
+    assert found == [*map(greedy, prompts)]
+    assert len({label for label, _ in found}) > 2
+    assert len(packs) <= 10
+    assert all(pack.background for pack in packs)

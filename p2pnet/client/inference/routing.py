@@ -8,7 +8,6 @@ The routes come from `route_lookup` and `local_route`.
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -160,7 +159,7 @@ class TokenChunk:
         hidden: return the hidden states before the output projection.
         generation: a host that has the whole network may run the decode loop itself, and return the
             next tokens as int64 [1, tokens].
-        targets: return the loss of each token; see `ForwardRequest.targets`.
+        segments, targets: it is a pack of several sequences; see `ForwardRequest`.
         background: it is bulk work, which neither preempts training nor holds up users' replies.
     """
 
@@ -171,6 +170,7 @@ class TokenChunk:
     choice: TopLogits = ALL_LOGITS
     hidden: bool = False
     generation: vnode_pb2.Generation | None = None
+    segments: tuple[vnode_pb2.Segment, ...] = ()
     targets: tuple[int, ...] = ()
     background: bool = False
 
@@ -186,6 +186,9 @@ class InferenceRouter:
     Args:
         at: fixed places to use, by VNode. By default they are looked up in the DHT.
         slowdown: multiplies the time that hosts may take for a request.
+
+    Attributes:
+        routes: how many there were for the last request.
     """
 
     def __init__(
@@ -198,7 +201,7 @@ class InferenceRouter:
         slowdown: int = 1,
     ) -> None:
         begin_tracing()
-        self.graph = graph
+        self.graph, self.routes = graph, 1
         self._session = session
         self._network = network
         self._recipients = Recipients(session, network.manifest)
@@ -212,7 +215,8 @@ class InferenceRouter:
         self._sessions = SessionRoutes(
             session, network.network_id, self._outlet, is_release=is_release
         )
-        self._long: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by host
+        # By host, and whether they are for bulk work, behind which no reply may wait.
+        self._long = WeakValueDictionary[tuple[str, bool], asyncio.Semaphore]()
         self._token_s = slowdown * OUTPUT_TIMEOUT_S
         self._slow_s = slowdown * output_timeout_s(graph)
         self._edges = tuple(
@@ -260,6 +264,7 @@ class InferenceRouter:
         after_step = max(after_step, self._after_step)
         try:
             routes = self._only or await self._allowed_routes()
+            self.routes = len(routes)
             if part is not None:
                 return await self._send_chunk(inputs, part, routes, after_step)
             hosts = [route.host(self._outlet) for route in routes]
@@ -293,13 +298,14 @@ class InferenceRouter:
         route = (await self._sessions.choose(part.session, routes)).for_request(after_step)
         host, prefills_s = route.host(self._outlet), LONG_AT_ONCE * self._slow_s
         try:
-            if next(iter(inputs.values())).shape[1] == 1:
+            if next(iter(inputs.values())).shape[1] == 1 and not part.segments:
                 # A decode step may be queued behind prefills, and a timeout would add another.
                 # Keepalive notices a lost host, except in the middle of a pipeline.
-                is_patient = host in self._long or not route.is_pipeline
+                is_patient = any(key[0] == host for key in self._long) or not route.is_pipeline
                 timeout_s = prefills_s if is_patient else self._token_s
                 return await self._send(inputs, part, route, timeout_s)
-            async with self._long.setdefault(host, asyncio.Semaphore(LONG_AT_ONCE)):
+            slots = self._long.setdefault((host, part.background), asyncio.Semaphore(LONG_AT_ONCE))
+            async with slots:
                 return await self._send(inputs, part, route, prefills_s)
         except (TransientError, MalformedError, TooLongError) as error:
             if not isinstance(error, EvictedError):  # as after any long pause in a chat
@@ -375,6 +381,7 @@ class InferenceRouter:
                 top_logprobs=part.choice.top_logprobs,
                 next=part.choice.next,
                 generation=None if answering is None else part.generation,
+                segments=part.segments,
                 targets=part.targets,
                 background=part.background,
             )
@@ -419,7 +426,7 @@ class InferenceRouter:
         shape, bytes_max = (len(array), *shape), len(array) * spec.size_bytes
         if part.targets:
             shape = (sum(target != IGNORED for target in part.targets), 2)
-            bytes_max = 4 * math.prod(shape)
+            bytes_max = 8 * len(part.targets)
         elif part.last:
             shape = (len(array), 1, *shape[2:])
         if received != (shape, spec.dtype):

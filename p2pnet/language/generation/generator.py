@@ -43,7 +43,6 @@ from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits, log_softmax
 if TYPE_CHECKING:
     from p2pnet.language.generation.constrained_decoding import GrammarMatcher, Vocabulary
     from p2pnet.language.generation.draft_model import DraftModel
-    from p2pnet.language.generation.label_decoding import LabelTrie
 
 IDLE_MAX = 16  # idle sessions kept for prefix caching
 BATCHED_TOP_K = 1024  # the top-k that limits sampling under continuous batching
@@ -240,32 +239,6 @@ class TextGenerator:
                 window = np.append(window, token)
         finally:
             self._keep(session)
-
-    async def choose(self, prompt: Sequence[int], labels: LabelTrie) -> tuple[str, float]:
-        """The greedy reply among some labels, and its probability if only they can be sampled.
-
-        Raises like `score`.
-        """
-        self._check_generates()
-        session, top = self._session_for(np.array(prompt, np.int64)), TopLogits(top_k=BATCHED_TOP_K)
-        probability, fed = 1.0, 0
-        try:
-            while labels.branches:
-                self.check_length(text := [*prompt, *labels.prefix])
-                window = np.array(text, np.int64)
-                await self._budget.reserve(session, self._fixed + len(window))
-                if fed and not self._budget.is_quiet:  # hosts batch only chunks of equal length
-                    for end in range(fed + 1, len(window)):
-                        await session.read(window[:end], top, ahead=False)
-                logits, fed = await session.read(window, top, ahead=False), len(window)
-                if not labels.is_decided_by(logits):
-                    session.end()
-                    logits = await session.read(window, ALL_LOGITS, ahead=False)
-                labels, share = labels.follow(logits)
-                probability *= share
-        finally:
-            self._keep(session)
-        return labels.label, probability
 
     async def score(self, text: Sequence[int], count: int) -> list[TokenLogprob]:
         """The logprob of each token of a text, with the top `count` logprobs at its position.

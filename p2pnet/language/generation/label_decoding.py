@@ -11,12 +11,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 
-import numpy as np
-
-from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.top_logits import MASKED_LOGIT
-
-MASKED_SHARE_MAX = 1e-3  # the error of a branch's probability from having only the top logits
+from p2pnet.client.inference.packs import Queries, Query
+from p2pnet.language.text.encoding import too_long
 
 
 class LabelTrie:
@@ -45,16 +41,15 @@ class LabelTrie:
                 groups[tokens[depth]][label] = tokens
         return {token: LabelTrie(group) for token, group in groups.items()}
 
-    def is_decided_by(self, logits: Array) -> bool:
-        """Whether the branches that a host has masked are too unlikely to matter."""
-        own = logits[list(self.branches)]
-        if not (masked := int((own <= MASKED_LOGIT).sum())):
-            return True
-        bound = logits[logits > MASKED_LOGIT].min(initial=np.inf)
-        return bool(bound - own.max() < math.log(MASKED_SHARE_MAX / masked))
+    def choose(self, prompt: Sequence[int], context: int) -> Queries[tuple[str, float]]:
+        """The greedy reply, and its probability if only these labels can be sampled.
 
-    def follow(self, logits: Array) -> tuple[LabelTrie, float]:
-        """The likeliest branch after `prefix`, and its probability among the branches."""
-        tokens = list(self.branches)
-        own = logits[tokens].astype(np.float64)
-        return self.branches[tokens[own.argmax()]], float(1 / np.exp(own - own.max()).sum())
+        The host picks each branch. Raises TooLongError if a text does not fit the `context`.
+        """
+        labels, loss = self, 0.0
+        while labels.branches:
+            if len(text := [*prompt, *labels.prefix]) > context:
+                raise too_long(len(text), context)
+            ((share, token),) = yield Query.next_token(text, list(labels.branches))
+            labels, loss = labels.branches[int(token)], loss + float(share)
+        return labels.label, math.exp(-loss)

@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.client.inference.pack_sender import ASKED_ROWS
 from p2pnet.data.label_spellings import Spellings
 from p2pnet.data.labels import Names
 from p2pnet.data.learned_tables import all_labels
 from p2pnet.data.token_samples import TokenSamples
-from p2pnet.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.training.quality.chat_model import in_batches
 from p2pnet.training.tasks.exact_match import differences, is_match, wilson_interval
 from p2pnet.training.tasks.task_model import Labels, TaskModel
@@ -75,7 +75,7 @@ async def score_whole_replies(
         elif is_task:  # otherwise the score would depend on which rows were asked
             wrong.remove(row)
 
-    await in_batches(f"{model.name} answers the rows that it missed", asked, ask, TEXTS_MAX)
+    await in_batches(f"{model.name} answers the rows that it missed", asked, ask, ASKED_ROWS)
     rows, right = len(verbatim), len(verbatim) - len(wrong)
     low, high = wilson_interval(right, rows)
     commonest = sorted(counts, key=lambda pair: (-counts[pair], pair))[:mistakes]

@@ -89,15 +89,18 @@ async def _answered(
     model: TaskModel, table: InputTable, journal: Journal, tokens: int
 ) -> AsyncGenerator[tuple[InputRow, Reply, bool], None]:
     """Yields each row, its reply, and whether that is from an earlier run."""
+
+    def keep(question: str, reply: Reply) -> None:
+        if reply["problem"] not in (EMPTY_INPUT, LONG_INPUT):
+            journal.add(question, reply)
+
     with closing(table.rows()) as rows:
         questions = ((row, table.columns.prompt(row.cells)) for row in rows)
         to_ask, to_write = tee((row, text, journal.earlier_reply(text)) for row, text in questions)
         asked = ("" if earlier else text for _, text, earlier in to_ask)  # "" goes to no host
-        async with aclosing(model.replies(asked, tokens, table.names.classes)) as replies:
+        async with aclosing(model.replies(asked, tokens, table.names.classes, keep)) as replies:
             async for reply in replies:
-                row, text, earlier = next(to_write)
-                if reply["problem"] not in (EMPTY_INPUT, LONG_INPUT):
-                    journal.add(text, reply)
+                row, _, earlier = next(to_write)
                 yield row, earlier or reply, earlier is not None
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections import deque
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from datetime import UTC, datetime
 
-from p2pnet.base.tasks import cancel_all
+from p2pnet.base.tasks import in_order
+from p2pnet.client.inference.pack_sender import ASKED_ROWS, PackSender
+from p2pnet.client.inference.packs import Queries, Query
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.results import Reply
 from p2pnet.data.labels import Names
@@ -16,7 +16,6 @@ from p2pnet.language.data.records import Conversation
 from p2pnet.language.data.whole_samples import RecordEncoder
 from p2pnet.language.generation.generator import TextGenerator
 from p2pnet.language.generation.label_decoding import LabelTrie
-from p2pnet.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.language.text.reasoning import with_reasoning_apart
 from p2pnet.language.text.tokenizer import Tokenizer
 from p2pnet.vnode.inference.sampling import Sampling
@@ -37,10 +36,10 @@ class TaskModel:
     def __init__(
         self, router: InferenceRouter, tokenizer: Tokenizer, names: Names, step: int
     ) -> None:
-        router.require_step(step)
         self.name, self.names, self.step = router.graph.name, names, step
         self._tokenizer = tokenizer
-        self._generator = TextGenerator(router, tokenizer, together=True, background=True)
+        self._generator = TextGenerator(router, tokenizer)  # only for its checks
+        self._sender = PackSender(router, step)
         self._encoder = RecordEncoder(tokenizer, self._generator.context, datetime.now(UTC))
         self._tries: dict[Labels, LabelTrie] = {}
 
@@ -48,25 +47,24 @@ class TaskModel:
         """Raises UsageError unless it can write replies of up to that many tokens."""
         await self._generator.check(Sampling(tokens=tokens))
 
-    async def replies(
-        self, questions: Iterable[str], tokens: int, labels: Labels
+    def replies(
+        self,
+        questions: Iterable[str],
+        tokens: int,
+        labels: Labels,
+        on_reply: Callable[[str, Reply], object] = lambda question, reply: None,
     ) -> AsyncGenerator[Reply, None]:
-        """Yields the replies in order, and reads only a few questions ahead."""
-        slots, pending = asyncio.Semaphore(TEXTS_MAX), deque[asyncio.Task[Reply]]()
+        """Yields the replies in order, and reads up to ASKED_ROWS questions ahead.
+
+        Args:
+            on_reply: gets each reply at once, even if an earlier one is still missing.
+        """
 
         async def ask(question: str) -> Reply:
-            async with slots:
-                return await self._answer(question, tokens, labels)
+            on_reply(question, reply := await self._answer(question, tokens, labels))
+            return reply
 
-        try:
-            for question in questions:
-                pending.append(asyncio.create_task(ask(question)))
-                if len(pending) == 2 * TEXTS_MAX:  # a long reply must not empty the batch
-                    yield await pending.popleft()
-            while pending:
-                yield await pending.popleft()
-        finally:
-            await cancel_all(pending)
+        return in_order(map(ask, questions), ASKED_ROWS)
 
     async def _answer(self, question: str, tokens: int, labels: Labels) -> Reply:
         if not question:
@@ -79,14 +77,25 @@ class TaskModel:
         """One of the labels if there are any; otherwise up to that many tokens."""
         try:
             if labels:
-                label, probability = await self._generator.choose(prompt, self._trie(labels))
+                choice = self._trie(labels).choose(prompt, self._generator.context)
+                label, probability = await self._sender.run(choice)
                 return Reply(text=label, probability=probability, problem=None)
-            sampled = self._generator.sample(prompt, Sampling(tokens=tokens, temperature=0))
-            reply = [token async for token, _ in sampled]
+            reply = await self._sender.run(self._greedy(prompt, tokens))
         except TooLongError:
             return Reply(text="", probability=None, problem=LONG_INPUT)
         problem = None if reply[-1] in self._tokenizer.ends else CUT_REPLY
         return Reply(text=self.text(prompt, reply), probability=None, problem=problem)
+
+    def _greedy(self, prompt: Sequence[int], tokens: int) -> Queries[list[int]]:
+        """The likeliest tokens in turn, up to an end token, that many, or the context's end."""
+        self._generator.check_length(prompt)
+        reply: list[int] = []
+        for _ in range(min(tokens, self._generator.context + 1 - len(prompt))):
+            ((_, token),) = yield Query.next_token([*prompt, *reply])
+            reply.append(int(token))
+            if reply[-1] in self._tokenizer.ends:
+                break
+        return reply
 
     def text(self, prompt: Sequence[int], reply: Sequence[int]) -> str:
         """A reply without its reasoning and its end token."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 import timeit
 import weakref
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +25,6 @@ from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import COMPONENTS
-from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import BY_TOKEN
 from p2pnet.graph.stages import Stage, inference_stages_of
@@ -35,8 +35,9 @@ from p2pnet.vnode.decoding.graph_capture import Caches, CapturedGraph, Dispatch
 from p2pnet.vnode.inference.batch_runner import Result, run_concatenated
 from p2pnet.vnode.inference.evaluator import NodeEvaluator, array_as_received, finite_outputs
 from p2pnet.vnode.inference.sampling import Sampler
-from p2pnet.vnode.inference.session_chunks import HostGeneration, SessionChunk, evicted
-from p2pnet.vnode.inference.top_logits import token_scores
+from p2pnet.vnode.inference.session_chunks import HostGeneration, Pack, SessionChunk, evicted
+from p2pnet.vnode.inference.sessions import Session
+from p2pnet.vnode.inference.top_logits import token_score
 from p2pnet.vnode.kernels.threads import on_cores
 from p2pnet.vnode.stage_plan import Operation
 from p2pnet.vnode.state import to_array, to_tensor
@@ -166,8 +167,7 @@ class Decoder:
                 cache.tokens = chunk.position
                 cache.tokens_max = chunk.session.tokens_max or cache.tokens_max
         batch = {node: KVCacheBatch([caches[node] for caches in sessions]) for node in sessions[0]}
-        targets = np.array(chunks[0].targets, np.int64)  # such a chunk is never batched
-        infer = partial(self.do_infer, caches=batch, last=last, hidden=hidden or bool(len(targets)))
+        infer = partial(self.do_infer, caches=batch, last=last, hidden=hidden)
         try:
             results = run_concatenated(infer, stage, wanted, [chunk.item for chunk in chunks])
         except MalformedError:  # retry one by one, so that only the invalid chunk fails
@@ -179,18 +179,51 @@ class Decoder:
             ]
         output = self._graph.output
         final = [result for result in results if isinstance(result, dict) and output in result]
-        if final and len(targets):
-            final[0][output] = self._score(final[0][output], targets)
-        elif final:  # all results have the network's output, or none
+        if final:  # all results have the network's output, or none
             logits = [result[output] for result in final]
             replies = self._generate(stage, chunks, logits, batch, has_time)
             for result, reply in zip(final, replies, strict=True):
                 result[output] = reply
         for chunk, caches in zip(chunks, sessions, strict=True):
-            chunk.session.caches = caches
-            chunk.session.size_bytes = sum(cache.size_bytes for cache in caches.values())
-            chunk.session.earliest = _earliest(caches)
+            _keep(chunk.session, caches)
         return results
+
+    def do_pack(self, stage: Stage, wanted: Sequence[str], pack: Pack) -> Result:
+        """Like `do_continue`, for a pack. The network's output is the scores of its targets."""
+        from p2pnet.vnode.language_layers.packed_caches import PackedCaches
+
+        session, counts = pack.session, [segment.tokens for segment in pack.segments]
+        each = self._pack_caches(stage, pack)
+        batch = {node: PackedCaches([caches[node] for caches in each], counts) for node in each[0]}
+        infer = partial(self.do_infer, caches=batch, hidden=True)
+        (result,) = run_concatenated(infer, stage, wanted, [pack.item])
+        if not isinstance(result, dict):
+            return result
+        for segment, caches in zip(pack.segments, each, strict=True):
+            sequence = Session(tokens=segment.position + segment.tokens)
+            _keep(sequence, caches)
+            session.packed = [*session.packed, sequence]
+        session.size_bytes = sum(sequence.size_bytes for sequence in session.packed)
+        if (output := self._graph.output) in result:
+            result[output] = self._score(result[output], pack)
+        return result
+
+    def _pack_caches(self, stage: Stage, pack: Pack) -> list[Mapping[str, KVCache]]:
+        """Takes each segment's caches from the session. A source's last use needs no copy."""
+        sources = {at: sequence.caches or {} for at, sequence in enumerate(pack.session.packed)}
+        uses = Counter(segment.source for segment in pack.segments if segment.position)
+        sources = {at: sources[at] for at in uses}  # frees the others before any is copied
+        pack.session.packed, pack.session.size_bytes = (), 0
+        found: list[Mapping[str, KVCache]] = []
+        for segment in pack.segments:
+            span, copy = (segment.position, segment.position + segment.tokens), False
+            if segment.position:
+                uses[segment.source] -= 1
+                caches, copy = sources[segment.source], uses[segment.source] > 0
+            else:
+                caches = self.do_new_caches(stage.nodes)
+            found.append({node: own.continued(*span, copy=copy) for node, own in caches.items()})
+        return found
 
     def do_time_decode(self) -> float:
         """Measures the seconds in which the runner's stages decode a token."""
@@ -207,20 +240,20 @@ class Decoder:
             total_s += min(timeit.repeat(step, number=1, repeat=_TIMED_TOKENS))
         return total_s
 
-    def _score(self, hidden: Array, targets: Array) -> Array:
-        """`token_scores` for the tokens that have a target. Computes few logits at a time."""
+    def _score(self, hidden: Array, pack: Pack) -> Array:
+        """Each target's `token_score`, float32 [targets, 2]. Computes few logits at a time."""
         import torch
 
-        graph, places, scores = self._graph, np.flatnonzero(targets != IGNORED), []
+        graph, scored, scores = self._graph, pack.scored(), list[tuple[float, int]]()
         with torch.no_grad(), np.errstate(all="ignore"), on_cores(self._runner.cores):
-            for begin in range(0, len(places), _SCORED_AT_ONCE):
-                some = places[begin : begin + _SCORED_AT_ONCE]
-                values = np.ascontiguousarray(hidden[:, some])
+            for begin in range(0, len(scored), _SCORED_AT_ONCE):
+                places, *wanted = zip(*scored[begin : begin + _SCORED_AT_ONCE], strict=True)
+                values = hidden[list(places), 0][None]
                 for node in dict.fromkeys((graph.head, graph.output)):
                     op = self._runner.operation(node)
                     values = self._forward_node(graph_capture.run_eagerly, op, [values], None)
-                scores.append(token_scores(to_array(values)[0], targets[some]))
-        return np.concatenate(scores)
+                scores += map(token_score, to_array(values)[0], *wanted)
+        return np.array(scores, np.float32).reshape(-1, 2)
 
     def _generate(
         self,
@@ -264,8 +297,10 @@ class Decoder:
         last: bool = False,
         hidden: bool = False,
     ) -> list[Array]:
-        """Like `InferenceRunner.do_infer`, with the faster forward passes."""
-        """Also takes the sessions' caches by node, and `last` and `hidden` as in `do_continue`."""
+        """Like `InferenceRunner.do_infer`, with the faster forward passes.
+
+        Also takes the sessions' caches by node, and `last` and `hidden` as in `do_continue`.
+        """
         import torch
 
         query = _Query(tuple(nodes), tuple(inputs), tuple(outputs), last, hidden)
@@ -281,7 +316,7 @@ class Decoder:
     def _decode(self, query: _Query, inputs: Sequence[Array], caches: Caches) -> list[Array]:
         """A decode step or short prefill. The second of a shape is captured, the rest replayed."""
         key = query, tuple((array.shape, array.dtype) for array in inputs)
-        is_prefill = inputs[0].shape[1] > 1
+        is_prefill = inputs[0].shape[1] > 1 or query.hidden  # a pack has any number of tokens
         captured = self._captured_prefills if is_prefill else self._captured
         room_bytes = self.captured_bytes_max - self.captured_bytes
         known = captured.get(key)
@@ -373,6 +408,11 @@ def _infer_cached(component: InferenceComponent, *inputs: Array, caches: KVCache
     from p2pnet.vnode.layers.components import activation
 
     return activation(infer_cached(component, [*map(to_tensor, inputs)], caches))
+
+
+def _keep(session: Session, caches: Mapping[str, KVCache]) -> None:
+    session.caches, session.earliest = caches, _earliest(caches)
+    session.size_bytes = sum(cache.size_bytes for cache in caches.values())
 
 
 def _earliest(caches: Mapping[str, KVCache]) -> int:

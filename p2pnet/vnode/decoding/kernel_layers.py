@@ -259,13 +259,14 @@ class _CachedAttention:
         def bind(caches: KVCacheBatch) -> None:
             places = caches.places(samples, heads.keys, tokens, heads.size)
             # `tables` keeps the arrays alive while the kernel has their addresses.
-            tables[:] = [_rope_table(self._rope, place[-1], tokens) for place in places]
-            kept[:] = [(*place, table[0]) for place, table in zip(places, tables, strict=True)]
+            tables[:] = [_rope_table(self._rope, *place[-2:]) for place in places]
+            each = [(*place, table[0]) for place, table in zip(places, tables, strict=True)]
+            kept[:] = each if len(each) == samples else self._attention.by_token(np.array(each))
 
         return self._attention.plan(found, x, kept), bind
 
 
-@lru_cache(maxsize=32)  # shared by all layers; at most two per sequence
+@lru_cache(maxsize=64)  # shared by all layers; at most two per sequence
 def _rope_table(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array | None]:
     """The address and the array of the cosines and sines that `Attention` takes."""
     if rope is None:

@@ -201,21 +201,22 @@ class LoadedVNodes:
         """Runs the sessions of these VNodes."""
         return self._hosted.decoder
 
-    def session_excess(self, tokens: int) -> int:
-        """What a session of this length needs beyond `session_bytes`.
+    def session_excess(self, tokens: int, sequences: int = 1) -> int:
+        """What a session with this many tokens in all needs beyond `session_bytes`.
 
         It may also use what training has added to the network's reservation.
         """
         graph, memory, network_id = self.net.graph, self._context.memory, self.net.network_id
         if not graph.context:
             return 0
-        if tokens not in self._cache_bytes:  # decoding asks for every token
-            self._cache_bytes[tokens] = graph.session_bytes(self.vnodes, tokens)
+        for length in {0, tokens} - self._cache_bytes.keys():  # decoding asks for every token
+            self._cache_bytes[length] = graph.session_bytes(self.vnodes, length)
+        needed = self._cache_bytes[tokens] + (sequences - 1) * self._cache_bytes[0]
         added = memory.size_bytes(Use.PACKS, self.spare_memory)
         hosted = memory.size_bytes(Use.HOSTED, network_id)
         if hosted and len(self.vnodes) == len(graph.vnodes()):
             added += max(0, memory.size_bytes(Use.ROUNDS, network_id) - hosted)
-        return max(0, self._cache_bytes[tokens] - self.session_bytes - added)
+        return max(0, needed - self.session_bytes - added)
 
     @contextmanager
     def capturing(self) -> Iterator[None]:

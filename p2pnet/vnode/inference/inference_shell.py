@@ -52,10 +52,11 @@ from p2pnet.vnode.inference.request_validation import (
     validate_request,
     wanted,
 )
-from p2pnet.vnode.inference.session_chunks import HostGeneration, SessionChunk, evicted
+from p2pnet.vnode.inference.session_chunks import HostGeneration, Pack, SessionChunk, evicted
 from p2pnet.vnode.inference.sessions import (
     SESSION_NETWORKS_MAX,
     SESSIONS_MAX,
+    Session,
     Sessions,
 )
 from p2pnet.vnode.inference.top_logits import TopLogits
@@ -211,7 +212,7 @@ class Inference:
         for field in _ONE_HOP:
             common.ClearField(field)
         choice = TopLogits(request.top_k, request.top_logprobs, tuple(request.next))
-        alone = len(tensor) > 1 or not request.together or request.hidden or request.targets
+        alone = len(tensor) > 1 or not request.together or request.hidden or request.segments
         whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
         generates = whole and request.HasField("generation")
         generated = None
@@ -315,6 +316,8 @@ class Inference:
         owner = first.net.network_id, first.net.term
         try:
             with self._sessions.computing(owner, hosted.device, loop_time):
+                if first.common.segments:  # a pack runs alone
+                    return [await self._continue_pack(run, hosted, nodes)]
                 return await self._continue(run, hosted, nodes)
         finally:
             self._sessions_alarm.by(self._expire_sessions())
@@ -328,27 +331,18 @@ class Inference:
         # A stable order lets the caches stay stacked between decode steps.
         for part in sorted(run.parts, key=lambda item: item.session):
             here = _pass_of(part)
-            position, owner = here.common.position, (here.net.network_id, here.net.term)
+            position = here.common.position
             session = self._sessions.take((run.stage, part.session), position, loop_time())
             end = position + here.tokens
             tokens_max = min(whole_steps(end), here.net.graph.context_tokens)
             if session is None:
                 results[part.request] = evicted(here.stage, position)
-            elif not self._sessions.grow(owner, here.loaded.session_excess(tokens_max)):
-                results[part.request] = Failure(
-                    f"a host of {here.net.graph.name} lacks the memory for a text of {end} tokens: "
-                    "shorten it, or raise that host's --memory",
-                    # A reply's caller would start over for ever. A validation may wait for room.
-                    FAILED if here.common.targets else TEXT_TOO_LONG,
-                )
+            elif not self._reserve(here, session, tokens_max):
+                results[part.request] = _lacks_memory(here, end, TEXT_TOO_LONG)
             else:
-                session.id, session.owner, session.group = part.session, owner, here.common.ip_group
-                session.reserved_bytes = here.loaded.session_bytes
-                session.context_bytes, session.tokens_max = here.loaded.context_bytes, tokens_max
                 if here.generation is not None:
                     here.generation.count = min(here.generation.count, tokens_max - end + 1)
-                wants = here.choice, here.generation, here.common.targets
-                chunks.append(SessionChunk(part, session, position, *wants))
+                chunks.append(SessionChunk(part, session, position, here.choice, here.generation))
         first = _pass_of(run.parts[0])
         if chunks:
             last = all(_pass_of(chunk.item).common.last for chunk in chunks)
@@ -370,6 +364,36 @@ class Inference:
                 chunk.session.tokens = chunk.position + _pass_of(chunk.item).tokens + len(generated)
                 self._sessions.put((run.stage, chunk.item.session), chunk.session, loop_time())
         return [results[part.request] for part in run.parts]
+
+    async def _continue_pack(
+        self, run: RunBatch, hosted: StageRunner, nodes: Sequence[str]
+    ) -> Result:
+        """Computes the next tokens of a session's several sequences."""
+        (part,) = run.parts
+        here = _pass_of(part)
+        segments, targets = here.common.segments, here.common.targets
+        key = run.stage, part.session, "packs"  # chunks must not continue it
+        if (session := self._sessions.take_packed(key, segments, loop_time())) is None:
+            return evicted(here.stage, max(each.position for each in segments))
+        pack = Pack(part, session, segments, targets)
+        capacity = pack.capacity(here.net.graph.context_tokens)
+        if not self._reserve(here, session, capacity, len(segments)):
+            # A validation may wait for room. Other callers send fewer sequences, or give up.
+            waits = len(segments) == 1 and max(targets) >= 0
+            tokens = sum(each.position + each.tokens for each in segments)
+            return _lacks_memory(here, tokens, FAILED if waits else TEXT_TOO_LONG)
+        with here.loaded.capturing(), urgent(here.is_urgent):
+            found = await self.compute.run(hosted.decoder.do_pack, here.stage, nodes, pack)
+        self._sessions.put(key, session, loop_time())
+        return found
+
+    def _reserve(self, here: _Pass, session: Session, tokens: int, sequences: int = 1) -> bool:
+        """Reserves the memory for a session of this size; returns whether there is enough."""
+        session.id, session.group = here.common.session, here.common.ip_group
+        session.owner = here.net.network_id, here.net.term
+        session.reserved_bytes = here.loaded.session_bytes
+        session.context_bytes, session.tokens_max = here.loaded.context_bytes, tokens
+        return self._sessions.grow(session.owner, here.loaded.session_excess(tokens, sequences))
 
     def _expire_sessions(self) -> float:
         self._sessions.expire(loop_time())
@@ -443,6 +467,14 @@ class Inference:
             logger.info("an inference request of network %s failed: %s", net.graph.name, error)
             if not hop.failed:
                 self._fail(done, Failure(f"{hop.vnode} cannot be reached: {error}"))
+
+
+def _lacks_memory(here: _Pass, tokens: int, code: common_pb2.RefusalCode) -> Failure:
+    return Failure(
+        f"a host of {here.net.graph.name} lacks the memory for a text of {tokens} tokens: shorten "
+        "it, or raise that host's --memory",
+        code,
+    )
 
 
 def _place(done: _Pass) -> SpanContext | None:

@@ -12,9 +12,12 @@ from p2pnet.graph.compiler import at_length
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.refusals import BAD_REQUEST, bad_request, refused_as
 from p2pnet.v1 import vnode_pb2
+from p2pnet.v1.common_pb2 import Tensor
+from p2pnet.vnode.inference.top_logits import PREDICTED
 from p2pnet.vnode.training.step_events import check_tensor_fits
 
 ID_BYTES_MAX = 64
+SEGMENTS_MAX = 32  # in a pack
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +44,17 @@ def validate_request(
             detail = f"{request.source} is not input {slot} of {vnode}, or both live on this host"
             raise bad_request(detail)
         found.append(place)
+    if request.segments or request.targets:
+        tokens = _packed_tokens(graph, request)
+        graph = _at_length(graph, 0, 1)
+        token = Tensor(dtype=request.tensor.dtype, shape=[1, *request.tensor.shape[1:]])
+        check_tensor_fits(graph, request.source, request.vnode, token)
+        return ValidRequest(tuple(found), tokens, tokens * graph.tensor(request.source).size_bytes)
     tokens = 0
     if request.session:
         shape = request.tensor.shape  # samples first, then tokens
         tokens = int(shape[1]) if len(shape) > 1 else 0
         graph = _at_length(graph, request.position, tokens)
-    if request.targets and not _can_score(graph, request, tokens):
-        raise bad_request(f"the targets do not fit this chunk, or {graph.name}'s tokens")
     check_tensor_fits(graph, request.source, request.vnode, request.tensor)
     bytes_max = graph.batch_max * graph.tensor(request.source).size_bytes
     return ValidRequest(tuple(found), tokens, bytes_max)
@@ -72,18 +79,31 @@ def wanted(graph: CompiledGraph, stage: Stage) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _can_score(graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int) -> bool:
-    """Whether a request is one sequence's chunk with a valid target for each token."""
+def _packed_tokens(graph: CompiledGraph, request: vnode_pb2.ForwardRequest) -> int:
+    """The number of a pack's tokens; raises RefusedError unless it is within all limits."""
+    segments, tokens = request.segments, len(request.targets)
     wants_more = request.last or request.hidden or request.HasField("generation")
-    if wants_more or not graph.hidden or tokens != len(request.targets):
-        return False
-    vocabulary = graph.tensor(graph.output).shape[-1]
-    scored = [target for target in request.targets if target != IGNORED]
-    return (
-        request.tensor.shape[0] == 1
-        and bool(scored)
-        and all(0 <= target < vocabulary for target in scored)
-    )
+    if wants_more or not (request.session and graph.hidden):
+        raise bad_request("a pack needs a language model and a session, and returns only scores")
+    if not (
+        0 < len(segments) <= SEGMENTS_MAX
+        and all(each.tokens for each in segments)
+        and sum(each.tokens for each in segments) == tokens <= graph.part_tokens
+        and request.tensor.shape[:1] == [tokens]
+        and sum(each.position for each in segments) + tokens <= graph.context_tokens
+    ):
+        raise bad_request(
+            f"a pack for {graph.name} has up to {graph.part_tokens} tokens, each with a target, of "
+            f"up to {SEGMENTS_MAX} sequences with up to {graph.context_tokens} tokens in all"
+        )
+    vocabulary = range(graph.tensor(graph.output).shape[-1])
+    named = {*request.targets} - {IGNORED, PREDICTED}
+    named.update(*(each.choices for each in segments))
+    if any(token not in vocabulary for token in named) or any(
+        len(each.choices) > len(vocabulary) for each in segments
+    ):
+        raise bad_request(f"the targets or choices do not fit the tokens of {graph.name}")
+    return tokens
 
 
 def _place_of(

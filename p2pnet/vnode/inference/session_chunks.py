@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.refusals import SESSION_EVICTED
 from p2pnet.hops.tensors import Array
+from p2pnet.v1.vnode_pb2 import Segment
 from p2pnet.vnode.inference.batch_runner import Failure
 from p2pnet.vnode.inference.batching import BatchItem
 from p2pnet.vnode.inference.sessions import Session
@@ -36,7 +39,6 @@ class SessionChunk:
     Attributes:
         top_logits: which of the network's logits to return.
         generation: return sampled tokens instead; only for a stage that is the whole network.
-        targets: return `token_scores` instead; see `ForwardRequest.targets`.
     """
 
     item: BatchItem
@@ -44,7 +46,27 @@ class SessionChunk:
     position: int
     top_logits: TopLogits = ALL_LOGITS
     generation: HostGeneration | None = None
-    targets: Sequence[int] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Pack:
+    """The next tokens of several sequences of a session; see `ForwardRequest.segments`."""
+
+    item: BatchItem
+    session: Session
+    segments: Sequence[Segment]
+    targets: Sequence[int]
+
+    def capacity(self, context: int) -> int:
+        """The tokens for which its KV caches have room, in a model with this context."""
+        lengths = (each.position + each.tokens for each in self.segments)
+        return sum(min(-(-length // BLOCK) * BLOCK, context) for length in lengths)
+
+    def scored(self) -> list[tuple[int, int, Sequence[int]]]:
+        """For each token that has a target: its index, that target, and its segment's choices."""
+        choices = (each.choices for each in self.segments for _ in range(each.tokens))
+        tokens = zip(range(len(self.targets)), self.targets, choices, strict=True)
+        return [token for token in tokens if token[1] != IGNORED]
 
 
 def evicted(stage: Stage, position: int) -> Failure:

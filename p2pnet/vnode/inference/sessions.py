@@ -5,18 +5,21 @@ values of its tokens so far. A chunk that starts before the end of the cache rep
 at position 0 starts a new cache. A host may evict a cache at any time: the next chunk then fails,
 and the client resends all tokens. The IP group that uses the most loses its least recently used
 session, so one that opens many evicts only its own.
+
+A session of packs has several sequences, and is kept or evicted as a whole.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Hashable, Iterator, Mapping
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from p2pnet.base.fair_table import fair_victim
+from p2pnet.v1.vnode_pb2 import Segment
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 SESSIONS_MAX = 64
@@ -40,6 +43,7 @@ class Session:
         context_bytes: the size of a session of the whole context.
         tokens_max: the length for which memory is reserved; 0: the whole context.
         group: the IP group of its client.
+        packed: in a session of packs, the sequences of the last one.
     """
 
     caches: Mapping[str, Any] | None = None
@@ -53,6 +57,11 @@ class Session:
     context_bytes: int = 0
     tokens_max: int = 0
     group: str = ""
+    packed: Sequence[Session] = ()
+
+    def can_continue_at(self, position: int) -> bool:
+        """Whether a chunk may start there."""
+        return self.earliest <= position <= self.tokens
 
 
 @dataclass(slots=True)
@@ -87,7 +96,18 @@ class Sessions:
         session = self._sessions.pop(key, None)
         if position == 0:
             return Session(used_at=now)
-        fits = session is not None and session.earliest <= position <= session.tokens
+        return session if session is not None and session.can_continue_at(position) else None
+
+    def take_packed(self, key: Hashable, segments: Sequence[Segment], now: float) -> Session | None:
+        """Like `take`, for a pack."""
+        self.expire(now)
+        session = self._sessions.pop(key, None) or Session(used_at=now)
+        last = session.packed
+        fits = all(
+            each.source < len(last) and last[each.source].can_continue_at(each.position)
+            for each in segments
+            if each.position
+        )
         return session if fits else None
 
     def put(self, key: Hashable, session: Session, now: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -9,6 +10,7 @@ import numpy as np
 from p2pnet.hops.tensors import Array
 
 MASKED_LOGIT = -1e9  # replaces the values that were not requested
+PREDICTED = -1  # as a target: whichever token is the likeliest
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,15 +65,14 @@ def top_k_indices(values: Array, count: int) -> Array:
     return found
 
 
-def token_scores(logits: Array, targets: Array) -> Array:
-    """Each token's cross-entropy and predicted token, float32 [tokens, 2].
-
-    `logits` has the shape [tokens, vocabulary].
-    """
-    top = logits.max(-1)
-    total = np.exp(logits - top[:, None]).sum(-1, dtype=np.float64)
-    losses = np.log(total) + top - logits[np.arange(len(targets)), targets]
-    return np.stack([losses, logits.argmax(-1)], axis=1).astype(np.float32)
+def token_score(logits: Array, target: int, choices: Sequence[int] = ()) -> tuple[float, int]:
+    """A target's cross-entropy, and the predicted token; both only among `choices`, if any."""
+    own = logits[list(choices)] if choices else logits
+    best = int(own.argmax())
+    total = np.exp(own - own[best]).sum(dtype=np.float64)
+    predicted = choices[best] if choices else best
+    right = logits[predicted if target == PREDICTED else target]
+    return np.log(total) + own[best] - right, predicted
 
 
 def log_softmax(values: Array) -> Array:

@@ -28,7 +28,7 @@ from p2pnet.vnode.kernels.codegen import (
 from p2pnet.vnode.kernels.elementwise import exp, sigmoid
 from p2pnet.vnode.kernels.launch import Plan, with_columns
 
-CACHE_FIELDS = 5  # the integers that describe a sequence's cache, see `Attention.plan`
+CACHE_FIELDS = 6  # the integers that describe a sequence's cache, see `Attention.plan`
 _QUERIES = 6  # computed at once
 _KEYS_ASSUMED = 256  # the keys per query that `Plan.work` assumes
 _LOWEST = -3e38
@@ -82,8 +82,8 @@ class Attention:
         """Like `Operation.plan`.
 
         `kept` is int64 [sequences, CACHE_FIELDS], set for each run to the addresses of the keys and
-        values, their capacity, the first token's position, and the address of the RoPE table:
-        float32 [tokens, turned], each token's cosines followed by its sines.
+        values, their capacity, the first token's position, the number of tokens, and the address of
+        the RoPE table: float32 [tokens, turned], each token's cosines followed by its sines.
         """
         keep, attend = self._kernels
         tasks = (
@@ -92,12 +92,25 @@ class Attention:
         )
         return Plan(tasks, 2 * found.size * _KEYS_ASSUMED, found.nbytes)
 
+    def by_token(self, kept: Array) -> Array:
+        """Converts `kept` for a pack: an input [tokens, 1, inputs] of sequences of any lengths.
+
+        Every `_QUERIES`th token of a sequence attends for those up to the next one as well.
+        """
+        counts = kept[:, 4]
+        found = kept.repeat(counts, axis=0)
+        offsets = np.arange(len(found)) - (counts.cumsum() - counts).repeat(counts)
+        found[:, 3] += offsets
+        found[:, 4] = np.where(offsets % _QUERIES, 0, found[:, 4] - offsets)
+        found[:, 5] += offsets * (4 * self.heads.turned)
+        return found
+
 
 class _Head:
     """One head's part of a sequence's KV cache."""
 
     def __init__(self, code: Code, heads: Heads, kept: Memory, sequence: Value, head: Value):
-        keys, values, room, self.begin, turns = (
+        keys, values, room, self.begin, self.tokens, turns = (
             (kept + (sequence * CACHE_FIELDS + field)).load() for field in range(CACHE_FIELDS)
         )
         before = head * room * heads.size
@@ -151,7 +164,7 @@ def _attend(code: Code, heads: Heads) -> None:
     for item in code.range(code.part, sequences * heads.keys * runs, code.parts):
         sequence, head = item // runs // heads.keys, item // runs % heads.keys
         own, begin = _Head(code, heads, kept, sequence, head), item % runs * _QUERIES
-        end = (begin + _QUERIES).at_most(tokens)
+        end = (begin + _QUERIES).at_most(own.tokens)
         for first, count in code.blocks(begin * shared, end * shared, sizes):
             queries = []
             for number in (first + offset for offset in range(count)):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 
 import torch
@@ -23,7 +23,7 @@ _PADDING_MAX = 256  # the most padding in stacked caches; more is slower than se
 _SOON = 16  # stack caches only if they then have room for this many tokens
 _SCORES = 1 << 24  # attention scores that are materialized at a time
 
-Place = tuple[int, int, int, int]  # key address, value address, capacity, next position
+Place = tuple[int, int, int, int, int]  # of keys, of values; capacity, next position, new tokens
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -71,6 +71,18 @@ class KVCache:
         self.keys = self._with_capacity(self.keys, key, before, device)
         self.values = self._with_capacity(self.values, value, before, device)
         return self.keys, self.values
+
+    def continued(self, position: int, end: int, *, copy: bool) -> KVCache:
+        """The cache, or a copy, for tokens from `position` to `end`, with room for no more."""
+        found = replace(self, stack=None) if copy else self
+        found.tokens, found.tokens_max = position, end
+        if self.keys is None:
+            return found
+        room = None if self.earliest else -(-end // BLOCK) * BLOCK  # recurrent state has no tokens
+        if copy or (room and room < self.keys.shape[-2] and self.stack is None):
+            found.keys = self.keys[..., :room, :].clone()
+            found.values = None if self.values is None else self.values[..., :room, :].clone()
+        return found
 
     def with_last_inputs(self, chunk: Tensor, count: int) -> Tensor:
         """For a causal convolution: prepends the `count` inputs before a chunk, and advances.
@@ -238,7 +250,8 @@ class KVCacheBatch:
             own, _, room, _ = keys.shape
             for row in range(own):
                 before = row * heads * room * size * keys.itemsize
-                found.append((keys.data_ptr() + before, values.data_ptr() + before, room, begin))
+                addresses = keys.data_ptr() + before, values.data_ptr() + before
+                found.append((*addresses, room, begin, tokens))
         if len(found) != samples:
             raise ValueError(f"caches of {len(found)} samples got {samples}")
         return found

@@ -18,6 +18,8 @@ from tiny_language import CONTEXT, language_graph, plain_greedy
 
 from p2pnet.base.tasks import all_of
 from p2pnet.client import submission
+from p2pnet.client.inference.pack_sender import PackSender
+from p2pnet.client.inference.packs import Query
 from p2pnet.client.inference.routing import OUTPUT_TIMEOUT_S, InferenceRouter
 from p2pnet.data.corpora import decode, encode
 from p2pnet.errors import P2PNetError, TooLongError
@@ -100,6 +102,37 @@ async def test_long_prompts_on_a_full_host_do_not_evict_each_other_forever(tmp_p
             await asyncio.gather(
                 check_answer(writer, "Ab ovo us"), check_answer(writer, "Ad mala v")
             )
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("spare_bytes", [0, 200 * MIB])
+async def test_packs_fit_the_host_and_a_chat_goes_before_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spare_bytes: int
+) -> None:
+    prompts, compute = [encode(f"{row:03}") for row in range(30)], Inference._continue_pack
+    sizes = []
+
+    async def slowly(self: Inference, run: RunBatch, *others: Any) -> Any:
+        await asyncio.sleep(1)
+        if isinstance(found := await compute(self, run, *others), dict):
+            sizes.append(len(run.parts[0].where.common.segments))
+        assert self.memory.used_bytes <= size_of(LM) + spare_bytes
+        return found
+
+    def next_token(prompt: Any) -> Any:
+        ((_, token),) = yield Query.next_token(prompt)
+        return [token]
+
+    monkeypatch.setattr(Inference, "_continue_pack", slowly)
+    async with MemorySwarm(tmp_path, "") as swarm:
+        writer = await hosting_the_model(swarm, spare_bytes)
+        sender = PackSender(writer._router, 0)
+        rows = asyncio.create_task(all_of(sender.run(next_token(each)) for each in prompts))
+        await asyncio.sleep(1.5)
+        async with asyncio.timeout(0.4):
+            await check_answer(writer, "Ab ovo")
+        assert await rows == [plain_greedy(prompt, 1) for prompt in prompts]
+    assert (max(sizes) > 1) == bool(spare_bytes)
 
 
 async def test_after_an_eviction_newer_sequences_wait_for_older_ones() -> None:

@@ -1,9 +1,11 @@
 """`infer` writes a reply for each row and resumes, and `evaluate` scores those same replies."""
 
+import asyncio
 import csv
 import json
 from contextlib import asynccontextmanager
 from datetime import datetime
+from unittest import mock
 
 import openpyxl
 import pytest
@@ -13,7 +15,8 @@ from workbook_files import write_xlsx
 
 from p2pnet.client import names
 from p2pnet.data.labels import Names
-from p2pnet.errors import UsageError
+from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.training.tasks import task_model
 from p2pnet.training.tasks.journal import journal_of
 from p2pnet.training.tasks.task_model import TaskModel
 
@@ -44,6 +47,12 @@ def table(path, texts):
 def read(path):
     with path.open(newline="", encoding="utf-8") as file:
         return list(csv.DictReader(file))
+
+
+@pytest.fixture
+def one_by_one(monkeypatch):
+    """No row is finished ahead of its turn."""
+    monkeypatch.setattr(task_model, "ASKED_ROWS", 1)
 
 
 def stop_at_five(done, total):
@@ -125,6 +134,7 @@ async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path):
     assert [sum(row[:2]) for row in both["confusion"]] == [9, 3, 0, 0]
 
 
+@pytest.mark.usefixtures("one_by_one")
 async def test_a_run_resumes_without_asking_finished_rows_again(tmp_path, monkeypatch):
     source, output = table(tmp_path / "in.csv", TEXTS), tmp_path / "out.csv"
     journal, asked, answer = tmp_path / "out.csv.progress", [], TaskModel._answer
@@ -153,6 +163,22 @@ async def test_a_run_resumes_without_asking_finished_rows_again(tmp_path, monkey
             await model.infer_table(source, output)
 
 
+async def test_a_failure_loses_no_row_that_finished_before_its_turn(tmp_path):
+    source, output = table(tmp_path / "in.csv", TEXTS), tmp_path / "out.csv"
+    answer = TaskModel._answer
+
+    async def failing(self, question, *options):
+        if question == TEXTS[0]:
+            await asyncio.sleep(60)
+            raise UnreachableError("the host is down")
+        return await answer(self, question, *options)
+
+    async with classifier(tmp_path) as model:
+        with mock.patch.object(TaskModel, "_answer", failing), pytest.raises(UnreachableError):
+            await model.infer_table(source, output)
+        assert (await model.infer_table(source, output))["resumed"] == len(TEXTS) - 1
+
+
 async def test_shortening_a_row_keeps_all_other_replies(tmp_path):
     source, output = tmp_path / "in.csv", tmp_path / "out.csv"
     source.write_text(f'id,text\n1,"a\nb"\n,\n\n2,{"x" * 9000}\n3,c\n')
@@ -167,6 +193,7 @@ async def test_shortening_a_row_keeps_all_other_replies(tmp_path):
     assert not (tmp_path / "out.csv.progress").exists()
 
 
+@pytest.mark.usefixtures("one_by_one")
 async def test_a_pattern_may_match_the_unfinished_output(tmp_path):
     source, output = table(tmp_path / "a.csv", TEXTS), tmp_path / "labelled.csv"
     async with classifier(tmp_path) as model:
