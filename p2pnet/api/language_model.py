@@ -269,7 +269,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
         trained = (self.info.network_id, step) if release is None else (release.of, release.step)
         taught = await datasets_taught(self._network.session, *trained)
         folder = self._network.session.reply_cache
-        replies = await asyncio.to_thread(ReplyCache.of, folder, self.info)
+        is_frozen = not (await self.graph()).trainable
+        replies = await asyncio.to_thread(ReplyCache.of, folder, self.info, is_frozen=is_frozen)
         return ChatModel(await self._evaluation_router(), chat, step, replies), taught
 
     async def tokenizer(self) -> Tokenizer:

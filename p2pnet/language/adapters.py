@@ -52,6 +52,7 @@ from p2pnet.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.language.models.families import design
 from p2pnet.language.release_memory import release_warning
 from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.v1.log_pb2 import Inheritance
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 
 logger = logging.getLogger(__name__)
@@ -72,11 +73,13 @@ async def adapt(
     graph: CompiledGraph,
     adaptation: Adaptation,
     learned: Callable[[CompiledGraph], Mapping[str, bytes]] = lambda adapted: {},
+    inherited: Inheritance | None = None,
 ) -> NetworkInfo:
     """Finds the network with this adapter configuration, or submits it.
 
     Args:
         learned: returns the adapters' initial states, if they are already trained.
+        inherited: where those come from, in place of what it would inherit from `network`.
 
     Raises:
         SpecError: the network cannot be adapted with these settings.
@@ -126,7 +129,7 @@ async def adapt(
             )
         return known
     step, snapshot = await committed(session, network, graph)
-    inherited = await inheritance_from(session, network, "adapted", step)
+    inherited = inherited or await inheritance_from(session, network, "adapted", step)
     await check_states(session, network, snapshot)
     guarded = has_guarded_states(status, graph)
     states, kept = await frozen_states(session, network, graph, snapshot, guarded=guarded)
@@ -343,12 +346,17 @@ class AdapterFile:
             for place in layers[layer]:
                 made[place.name("lora_A")][: len(down)] = down
                 made[place.name("lora_B")][:, : len(down)] = up[place.begin :][: place.rows]
-        return {
-            node.id: encode_state(
-                {PARAM + name: made[f"{node.id}.{name}"] for name in node.param_shapes}, 0
-            )
-            for node in adapters_of(graph).values()
-        }
+        return adapter_states(graph, made)
+
+
+def adapter_states(graph: CompiledGraph, weights: Mapping[str, Array]) -> dict[str, bytes]:
+    """The first states of a network's adapter VNodes, from their weights by VNODE.NAME."""
+    return {
+        node.id: encode_state(
+            {PARAM + name: weights[f"{node.id}.{name}"] for name in node.param_shapes}, 0
+        )
+        for node in adapters_of(graph).values()
+    }
 
 
 def _read(directory: Path) -> tuple[dict[str, Any], dict[str, Array]]:

@@ -431,6 +431,7 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
     if begin.HasField("facts"):
         facts = begin.facts
         is_sized = 0 < len(facts.rows) <= FACTS_ASKED_MAX and len(facts.checks) <= EXTENSIONS_MAX
+        is_sized = is_sized and len(facts.new_rows) <= len(facts.rows)
         if is_run or begin.HasField("objective") or not is_sized:
             raise MalformedError("a job has invalid settings for checking facts")
 

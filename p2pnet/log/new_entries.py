@@ -103,7 +103,7 @@ def new_commit(
         journal=journal,
         contributions=contributions,
         untrained=[bound for each in untrained for bound in (each.start, each.stop)],
-        unverified=with_unverified(history.commit, unverified, step),
+        unverified=with_unverified(history.commit or _inherited(history), unverified, step),
         protocol_version=PROTOCOL_VERSION,
     )
     named = None if log_replicas is None else sorted(log_replicas)
@@ -194,3 +194,9 @@ def _sign(
     entry.slot = history.next_slot
     entry.previous = history.previous
     return key.sign(keys.LOG_ENTRY, entry.SerializeToString(deterministic=True))
+
+
+def _inherited(history: History) -> log_pb2.Commit:
+    """Stands in for the commit before a network's first. Its weights may be a release's."""
+    genesis = history.genesis or log_pb2.Genesis()
+    return log_pb2.Commit(unverified=genesis.inherited.unverified)

@@ -50,6 +50,7 @@ def derived_provenance(log: History, step: int | None = None) -> Provenance:
     assert log.genesis is not None
     assert log.parsed_manifest is not None
     found = provenance_of(log, step)
+    found.ClearField("continued")
     if is_frozen(log.genesis) and not is_community_release(log.parsed_manifest):
         found.base = log.parsed_manifest.name
     return found

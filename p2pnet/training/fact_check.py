@@ -21,9 +21,13 @@ def end_after(checks: Sequence[FactCheck]) -> JobEnd | None:
     """How a job ends after these checks, the earliest first; None if it trains on."""
     last = checks[-1]
     is_helping = len(checks) == 1 or _has_improved(*checks[-2:])
-    if last.known < KNOWN_ENOUGH * last.asked and is_helping and len(checks) <= EXTENSIONS_MAX:
+    lacks_new = last.new_known < KNOWN_ENOUGH * last.new_asked  # which may be few among many
+    lacks_some = lacks_new or last.known < KNOWN_ENOUGH * last.asked
+    if lacks_some and is_helping and len(checks) <= EXTENSIONS_MAX:
         return None
     knows = f"{last.known} of {counted(last.asked, 'fact')} asked"
+    if last.new_asked:
+        knows += f" ({last.new_known} of {last.new_asked} new)"
     if last.known >= KNOWN_MIN * last.asked:
         return JobEnd(state=DONE, detail=f"it knows {knows}")
     if is_helping:

@@ -226,7 +226,15 @@ class _JobFeeder:
         facts, errors = samples[list(rows)], ErrorMetrics(await self._network.graph())
         score = await self._score(Samples(facts.x, facts.y), step, errors)
         known = errors.verbatim.values()
-        return log_pb2.FactCheck(asked=len(known), known=sum(known), loss=score.loss)
+        new_rows = self._terms.facts.new_rows
+        new = [is_known for at, is_known in errors.verbatim.items() if rows[at] in new_rows]
+        return log_pb2.FactCheck(
+            asked=len(known),
+            known=sum(known),
+            loss=score.loss,
+            new_asked=len(new),
+            new_known=sum(new),
+        )
 
     async def _score(
         self, data: Samples, step: int, errors: ErrorMetrics | None = None

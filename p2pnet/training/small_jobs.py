@@ -10,20 +10,24 @@ from typing import Any, Final, cast
 
 from p2pnet.base.text import counted
 from p2pnet.client import datasets
+from p2pnet.client.log_reading import history_of
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import Session
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens
+from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.training.data.repeated_data import JobData, data_by_recipe
+from p2pnet.training.data.new_examples import Changes, changes_since
+from p2pnet.training.data.repeated_data import JobData, data_by_recipe, data_to_continue
 from p2pnet.training.data.training_data import TokenizedPart, TrainingData
 from p2pnet.training.recipe import (
     UNREPEATED_SAMPLES,
     DatasetSize,
     Recipe,
     choose_recipe,
+    continued_recipe,
     look_like_facts,
     unshared_tokens,
 )
@@ -57,6 +61,22 @@ async def recipe_for(
     sizes = [await _size_of(session, graph, part) for part in parts]
     applies = any(each.has_conversations or each.is_task for each in sizes)
     return choose_recipe(sizes, batch_size) if applies else None
+
+
+async def continued_recipe_for(
+    session: Session, graph: CompiledGraph, data: TrainingData, changes: Changes, batch_size: int
+) -> Recipe | None:
+    """The defaults for an adapter that lacks only some new facts; None if it needs a whole job."""
+    whole, parts = (
+        await recipe_for(session, graph, data, batch_size),
+        await data.tokenized_parts(session, graph),
+    )
+    are_facts = whole is not None and len(whole.facts) == len(parts)
+    if whole is None or not (are_facts and changes.new and changes.earlier) or changes.has_lost_any:
+        return None
+    new = [DatasetSize(len(part.samples), weight=part.weight) for part in changes.new]
+    samples = [len(part.samples) for part in parts]
+    return continued_recipe(new, len(changes.earlier), batch_size, whole, samples)
 
 
 async def _size_of(session: Session, graph: CompiledGraph, part: TokenizedPart) -> DatasetSize:
@@ -102,6 +122,11 @@ def automatic_options(options: Mapping[str, Any]) -> list[str]:
     return [name for name in RECIPE_OPTIONS if options.get(name) == AUTOMATIC]
 
 
+def is_by_recipe(options: Mapping[str, Any]) -> bool:
+    """Whether all that the recipe can choose is left to it."""
+    return len(automatic_options(options)) == len(RECIPE_OPTIONS)
+
+
 def has_recipe(graph: CompiledGraph, terms: log_pb2.JobBegin) -> bool:
     """Whether `AUTOMATIC` can apply to a job."""
     return can_rehearse(graph) and not terms.HasField("objective")
@@ -133,11 +158,15 @@ async def apply_recipe(
     terms: log_pb2.JobBegin,
     data: TrainingData,
     options: Mapping[str, Any],
+    continued: log_pb2.Continuation | None = None,
 ) -> JobData:
     """Sets the terms that `options` leave `AUTOMATIC`, and returns the job's data.
 
     A community's release needs a score, so there a task without validation data holds out rows.
     Facts are checked only with rehearsal, since training on without it would ruin the model.
+
+    Args:
+        continued: for an adapter that does not exist yet; any other's log has that.
     """
     if (recipe := await recipe_for(session, graph, data, terms.batch_size)) is None:
         return JobData(data, terms.epochs)
@@ -154,13 +183,42 @@ async def apply_recipe(
     holds_out = has_table and not is_validated and bool((await session.policy()).community_id)
     if not terms.HasField("rehearsal"):
         recipe = recipe._replace(facts=())
-    job = await data_by_recipe(session, graph, data, recipe, holds_out=holds_out)
+    job = None
+    if recipe.facts and is_by_recipe(options):
+        job = await continued_data(session, graph, data, terms.batch_size, continued)
+    if job is None:
+        job = await data_by_recipe(session, graph, data, recipe, holds_out=holds_out)
+    else:  # otherwise what each week forgets would add up
+        terms.rehearsal.keeps_base = True
     terms.epochs = job.epochs
     if job.facts:
         terms.facts.rows.extend(job.facts)
+        terms.facts.new_rows.extend(job.new_facts)
     if job.epoch is not data:
         terms.batch_size = min(terms.batch_size, samples)
     return job
+
+
+async def continued_data(
+    session: Session,
+    graph: CompiledGraph,
+    data: TrainingData,
+    batch_size: int,
+    continued: log_pb2.Continuation | None = None,
+) -> JobData | None:
+    """None unless the adapter has begun as a release's, and the data adds only a little to that."""
+    if continued is None and (await session.policy()).community_id:
+        network = await session.look_up(graph.name)
+        if genesis := network and (await history_of(session, network)).genesis:
+            continued = genesis.inherited.provenance.continued
+    if continued is None or not continued.dataset:
+        return None
+    try:
+        changes = await changes_since(session, graph, data, continued.dataset)
+    except (NotFoundError, RefusedError):
+        return None
+    recipe = await continued_recipe_for(session, graph, data, changes, batch_size)
+    return recipe and await data_to_continue(session, graph, data, recipe, changes)
 
 
 async def state_task(
@@ -185,6 +243,8 @@ def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bo
         is_first: no earlier job can have changed the network's learning rate.
     """
     if not (graph.is_packed and graph.rounds and terms.steps) or terms.done:
+        return
+    if terms.rehearsal.keeps_base:  # it is meant to be short, and trains on if it must
         return
     purpose, flags, steps = "to teach new facts", [], int(terms.steps)
     size = counted(steps, "step")

@@ -112,8 +112,8 @@ async def test_r36(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert kept < 0.9 * len(HELD_OUT)
         assert (compared["worse"], compared["replies"]["worse"]) == (True, ["ordinary", "drift"])
         assert "warning: harmful-60 is worse than week1-60" in list(_comparison_text(compared))[-1]
-        # Three releases, the base's rehearsal, and the digests of merges.
-        assert len(list(ann.session.reply_cache.iterdir())) == 5
+        # Three releases, the base, its rehearsal, and the digests of merges.
+        assert len(list(ann.session.reply_cache.iterdir())) == 6
         listed = ["\n".join(_release_text(row)) for row in await club.bob.releases()]
         assert "Against tiny: right on 2 of 2 new examples" in listed[0]
         assert "It is worse than week1-60" in listed[2]

@@ -90,3 +90,10 @@ def test_facts_and_extensions_are_limited() -> None:
     many = running(facts=Facts(rows=range(FACTS_ASKED_MAX + 1))).signed
     for signed, last in ((once_more, longest), (many, None)):
         assert "invalid settings for checking facts" in why_void(signed, last)
+
+
+def test_a_few_new_facts_count_among_many_that_were_known() -> None:
+    check = FactCheck(asked=100, known=99, loss=0.1, new_asked=4, new_known=3)
+    assert end_after([check]) is None
+    detail = "it knows 99 of 100 facts asked (3 of 4 new)"
+    assert end_after([check, check]) == JobEnd(state="done", detail=detail)

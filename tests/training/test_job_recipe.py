@@ -17,6 +17,7 @@ from p2pnet.training.recipe import (
     DatasetSize,
     Recipe,
     choose_recipe,
+    continued_recipe,
     look_like_facts,
     unshared_tokens,
 )
@@ -141,3 +142,19 @@ def test_a_shared_preamble_counts_once(preamble: int, rows: int) -> None:
     assert unshared_tokens(samples) == preamble + 2 * rows
     samples.insert(rows // 2, sample(999, 7, 8))
     assert unshared_tokens(samples) == preamble + 2 * rows + 2
+
+
+@pytest.mark.parametrize(
+    ("new", "earlier", "steps"),
+    [(1, 4, 15), (2, 20, 15), (4, 100, 25), (25, 100, 113), (500, 3000, None)],
+)
+def test_a_continued_job_costs_what_is_new(new: int, earlier: int, steps: int | None) -> None:
+    whole = choose_recipe([DatasetSize(new + earlier, True, are_facts=True)], 8)
+    found = continued_recipe([DatasetSize(new)], earlier, 8, whole, [new + earlier])
+    if found is None:
+        assert steps is None
+        return
+    samples = weighted_count(new, found.weights[0]) + weighted_count(earlier, found.weights[1])
+    assert math.ceil(samples / min(8, new + earlier)) == steps
+    assert found.weights[0] >= 24 > found.weights[1] >= 1
+    assert (found.rehearsal, found.facts) == (whole.rehearsal, (0, 1))

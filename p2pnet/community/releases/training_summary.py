@@ -95,7 +95,7 @@ async def _summary(
     named = (row | {"name": names.get(row["peer_id"])} for row in contributors)
     return TrainingSummary(
         step=step,
-        settings=_network_settings(graph),
+        settings=_network_settings(graph, log.genesis.inherited.provenance.continued.release),
         jobs=list(map(_job_settings, jobs)),
         data=[
             _with_origin(row, known, named_data) for row in release_list.data_of(log, step, known)
@@ -125,12 +125,13 @@ def _with_origin(
     return row | {"source": described["source"], "license": described["license"]}
 
 
-def _network_settings(graph: CompiledGraph) -> dict[str, Any]:
+def _network_settings(graph: CompiledGraph, continued: str) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     if adapter := next(iter(adapters_of(graph).values()), None):
         settings["LoRA rank"] = adapter.config["rank"]
         settings["LoRA alpha"] = adapter.config["alpha"]
         settings["base weights"] = graph.weights
+        settings["continues the adapter of"] = continued
     settings["optimizer"] = graph.optimizer.type
     settings["learning rate"] = graph.optimizer.config.get("lr")
     settings["weight decay"] = graph.optimizer.config.get("weight_decay")

@@ -30,7 +30,7 @@ from p2pnet.training.audit.replayer import Commit, Replayer, difference
 from p2pnet.training.data.epoch_size import stored_size
 from p2pnet.training.data.intake import job_data
 from p2pnet.training.data.repeated_data import data_by_recipe
-from p2pnet.training.small_jobs import has_recipe, recipe_for
+from p2pnet.training.small_jobs import continued_data, has_recipe, recipe_for
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 from p2pnet.vnode.training.objective import Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -212,6 +212,9 @@ class RoundReplayer(Replayer):
         x, y = await self.run.data.samples(source)
         if not has_recipe(graph, job):
             return x, y
+        if job.rehearsal.keeps_base:
+            continued = await continued_data(session, graph, source, job.batch_size)
+            return await self.run.data.samples(continued.epoch) if continued else (x, y)
         may_hold_out = bool(job.validation and (await source.table_names(session)).reply)
         has_facts = job.HasField("facts")
         if job.epochs > 1 and not (may_hold_out or has_facts):

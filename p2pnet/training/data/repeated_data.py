@@ -19,6 +19,7 @@ from p2pnet.data.token_samples import TokenSamples, concatenate
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import FACTS_ASKED_MAX
+from p2pnet.training.data.new_examples import Changes
 from p2pnet.training.data.training_data import TokenizedPart, TrainingData
 from p2pnet.training.recipe import UNREPEATED_SAMPLES, Recipe
 from p2pnet.training.task_recipe import held_out_rows
@@ -32,12 +33,14 @@ class JobData(NamedTuple):
     Attributes:
         held_out: the rows of its tasks that it only validates on.
         facts: the rows of `epoch` that it is asked at its end.
+        new_facts: those of them that a continued adapter has yet to learn.
     """
 
     epoch: TrainingData
     epochs: int = 1
     held_out: TrainingData | None = None
     facts: Sequence[int] = ()
+    new_facts: Sequence[int] = ()
 
 
 class _Weighted(NamedTuple):
@@ -73,6 +76,23 @@ async def data_by_recipe(
         ]
         data = _made_from(data, await asyncio.to_thread(_shuffled, concatenate(rest)))
     return JobData(data, recipe.epochs or 1, held_out)
+
+
+async def data_to_continue(
+    session: Session, graph: CompiledGraph, data: TrainingData, recipe: Recipe, changes: Changes
+) -> JobData:
+    """Repeats the new examples among the earlier ones, by a `continued_recipe`."""
+    earlier = TokenizedPart("the earlier examples", 1.0, changes.earlier, are_corrections=False)
+    parts = [*(part._replace(name=f"what is new in {part.name}") for part in changes.new), earlier]
+    weighted = [
+        _Weighted(part, weight, are_facts=True)
+        for part, weight in zip(parts, recipe.weights, strict=True)
+    ]
+    job = await _as_one_epoch(session, graph, data, weighted, is_needed=True)
+    assert job is not None
+    unshuffled = sample_order(sum(len(part.samples) for part in parts), 0, 0)
+    new_count = sum(len(part.samples) for part in changes.new)
+    return job._replace(new_facts=[row for row in job.facts if unshuffled[row] < new_count])
 
 
 def _set_aside(parts: Sequence[TokenizedPart]) -> tuple[list[TokenizedPart], TokenSamples]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -121,6 +122,14 @@ class TrainingData(OpenedData):
                 name = name or "the data"
                 found.append(TokenizedPart(name, weight, samples, is_saved, part._is_task))
         return found
+
+    async def as_written(self, session: Session, graph: CompiledGraph) -> list[TokenSamples]:
+        """The samples of each dataset, before newer replies replace any. Raises like `samples`."""
+        found = []
+        for part, _ in self.parts:
+            with suppress(NoSamplesError):
+                found.append(samples_of(*await part._samples(session, graph, takes_newest=False)))
+        return list(filter(None, found))
 
     async def _samples(
         self, session: Session, graph: CompiledGraph | None, *, takes_newest: bool

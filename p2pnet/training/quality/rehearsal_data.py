@@ -75,9 +75,14 @@ async def rehearsal_dataset(
     genesis = (await history_of(session, network)).genesis
     assert genesis is not None
     cache = await asyncio.to_thread(_cache_of_base, session, graph, genesis, status.committed_step)
+    new = []
+    if job.rehearsal.keeps_base:
+        known = await examples_in(session, chat, [genesis.inherited.provenance.continued.dataset])
+        replies = {each.key: each.reply for each in known}
+        new = [each for each in taught if replies.get(each.key) != each.reply]
     try:
         found = await own_conversations(
-            model, taught, count, seed, cache=cache, is_excluded=is_ordinary
+            model, taught, count, seed, new=new, cache=cache, is_excluded=is_ordinary
         )
     finally:  # what is written stays after Ctrl-C too
         await asyncio.to_thread(cache.save)
