@@ -14,6 +14,7 @@ from p2pnet.client.log_reading import history_of
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import Session
+from p2pnet.data.labels import Names
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import NotFoundError, RefusedError
@@ -227,13 +228,17 @@ async def state_task(
     """Tells the user if a job makes a model that only does a task."""
     if not graph.tokenizer or terms.HasField("objective") or terms.HasField("rehearsal"):
         return
-    if (table := await data.table_names(session)).is_task:
-        labels = f" as one of {counted(len(table.classes), 'label')}" if table.classes else ""
+    if (names := await data.table_names(session)).is_task:
         logger.warning(
-            "%s learns a task, to give %r%s, and will no longer chat: to teach these rows as "
+            "%s learns a task, to give %s, and will no longer chat: to teach these rows as "
             "conversations instead, add #task=no to their file's name",
-            graph.name, table.reply, labels,
+            graph.name, " and ".join(map(_reply_text, names.tables)),
         )  # fmt: skip
+
+
+def _reply_text(table: Names) -> str:
+    labels = f" as one of {counted(len(table.classes), 'label')}" if table.classes else ""
+    return f"{table.reply!r}{labels}"
 
 
 def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bool) -> None:

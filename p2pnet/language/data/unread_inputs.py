@@ -67,5 +67,5 @@ def _lost_error(name: str, rows: Sequence[Cells], needed: str, unread: set[str])
     flags = ["--columns", columns_value([*inputs, needed]), "--label", _reply_column(first)]
     return UsageError(
         f"in {name}, the same question has different replies for each {needed!r}, which the model "
-        f"would not see: add {shlex.join(flags)}, or leave it out of those if it does not matter"
+        f"would not see: add {shlex.join(flags)}, or omit it there if it does not matter"
     )

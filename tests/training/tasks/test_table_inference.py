@@ -112,7 +112,7 @@ async def test_a_chat_model_with_a_small_table_gives_free_replies(tmp_path):
 
 
 @pytest.mark.more
-async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path):
+async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path, caplog):
     teams, moods, output = tmp_path / "teams.csv", tmp_path / "moods.csv", tmp_path / "out.csv"
     async with imported(tmp_path) as (_, model):
         tuned = await trained_on(model, tmp_path, teams=TEAMS, moods=MOODS)
@@ -130,6 +130,7 @@ async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path):
             await anext(tuned.replies(["a"]))
         _, y = await tuned.samples(str(teams))
         assert len({tuple(row[row >= 0]) for row in y}) == 2
+    assert "'team' as one of 2 labels and 'mood' as one of 2 labels" in caplog.text
     assert both["replies"]["unknown_labels"] == 0
     assert [sum(row[:2]) for row in both["confusion"]] == [9, 3, 0, 0]
 
