@@ -7,6 +7,7 @@ import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from community_rounds import cheat, counted, quarantined
@@ -21,6 +22,7 @@ from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import Adaptation
 from p2pnet.language.feedback.saved_examples import SavedExamples, new_example
+from p2pnet.language.objectives import rehearsal
 from p2pnet.log.jobs import begun
 from p2pnet.training import recipe, small_jobs
 from p2pnet.training.adapter_plan import plan_adapter
@@ -31,6 +33,7 @@ from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat
 from p2pnet.training.quality.job_examples import examples_in
 from p2pnet.training.runs import ResumeFile
+from p2pnet.vnode.token_weights import GradientRecorder
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -159,6 +162,21 @@ async def test_a_resumed_job_keeps_its_conversations_and_reference(tmp_path: Pat
             await adapter.train(conversations(24), **options)
             digests.append(await adapter.digest())
     assert digests[0] == digests[1]
+
+
+async def test_the_reference_computes_a_pack_once_with_the_same_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digests, passes = [], []
+    for limit in (rehearsal.BASELINES_BYTES_MAX, 0):
+        monkeypatch.setattr(rehearsal, "BASELINES_BYTES_MAX", limit)
+        with mock.patch.object(rehearsal, "GradientRecorder", wraps=GradientRecorder) as recorder:
+            async with imported(tmp_path / str(limit)) as (_, base):
+                adapter = await base.adapter(2, lr=0.02, rounds=2)
+                await adapter.train(conversations(12), batch_size=2, rehearsal=1)
+                digests.append(await adapter.digest())
+        passes.append(recorder.call_count)
+    assert (passes, digests[0]) == ([2, 6], digests[1])
 
 
 async def test_a_run_that_0_5_0_began_resumes_with_its_recipe(tmp_path: Path) -> None:

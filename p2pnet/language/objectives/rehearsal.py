@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import partial
 from itertools import chain
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from p2pnet.base.keys import sha256
 from p2pnet.data.packing import pack_numbered, sample_lengths
 from p2pnet.data.token_samples import IGNORED, Array
 from p2pnet.hops.targets import trained_tokens
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 KL_WEIGHT = 6.0  # of a rehearsed token, if one of the job's has 1
 _PASSES = 1.5  # over a rehearsed token: the reference's forward pass is half of training it
+BASELINES_BYTES_MAX = 32 << 20  # a job on SmolLM2-135M has 12 MiB
 
 Samples = tuple[Array, Array]  # inputs and targets
 
@@ -43,12 +45,15 @@ class Rehearsal(Objective):
     Attributes:
         share: rehearsed conversations per sample.
         positions: of the inner loop's samples.
+        known: the reference's results by a pack's digest, since a job repeats its packs. A
+            conversation's bits depend on its pack, so a replay could not repeat any other reuse.
     """
 
     conversations: Samples
     share: Fraction
     reference: Mapping[str, bytes] | None
     positions: Sequence[int] = ()
+    known: dict[bytes, Array] = field(default_factory=dict)
 
     def at(self, positions: Sequence[range]) -> Rehearsal:
         return replace(self, positions=list(chain(*positions)))
@@ -66,16 +71,28 @@ class Rehearsal(Objective):
         taught, rehearsed = slice(len(rows)), slice(len(rows), None)
 
         rehearsed_packs = pack_numbered(graph, x, y, rehearsed)
-        recorders = [GradientRecorder() for _ in rehearsed_packs]
-        yield from fixed.record([pack for pack, _ in rehearsed_packs], recorders)
+        results = yield from self._by_reference(fixed, [pack for pack, _ in rehearsed_packs])
         baselines: dict[int, Array] = {}  # by a rehearsed target's number
-        for (_, numbers), recorder in zip(rehearsed_packs, recorders, strict=True):
-            baselines |= zip(numbers.tolist(), recorder.gradient, strict=True)
+        for (_, numbers), result in zip(rehearsed_packs, results, strict=True):
+            baselines |= zip(numbers.tolist(), result, strict=True)
 
         packs = pack_numbered(graph, x, y, slice(None))
         scale = max(1, trained_tokens(y)) / max(1, trained_tokens(y[taught]))
         weights = [_Weights(scale, [*map(baselines.get, numbers.tolist())]) for _, numbers in packs]
         return WeightedBatch([pack for pack, _ in packs], weights, partial(_metrics, weights))
+
+    def _by_reference(
+        self, fixed: LocalTrainer, packs: Sequence[Mapping[str, Array]]
+    ) -> Generator[None, None, list[Array]]:
+        """The baselines of each pack's targets."""
+        keys = [sha256(b"".join(array.tobytes() for array in pack.values())) for pack in packs]
+        new = {key: pack for key, pack in zip(keys, packs, strict=True) if key not in self.known}
+        recorders = {key: GradientRecorder() for key in new}
+        yield from fixed.record([*new.values()], [*recorders.values()])
+        found = self.known | {key: each.gradient for key, each in recorders.items()}
+        if sum(each.nbytes for each in found.values()) <= BASELINES_BYTES_MAX:
+            self.known.update(found)
+        return [found[key] for key in keys]
 
     def _rehearsed_with(self, positions: Sequence[int]) -> Array:
         numbers: list[int] = []

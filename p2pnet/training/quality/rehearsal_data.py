@@ -95,6 +95,7 @@ async def rehearsal_dataset(
         )
 
     random.Random(seed).shuffle(found)
+    found += found[: -len(found) % job.rehearsal.per_step]  # so that steps repeat their packs
     cut = (each._replace(reply=each.reply[: graph.max_length - len(each.prompt)]) for each in found)
     samples = write_samples((each.sample() for each in cut), graph.tensor(graph.output).shape[-1])
     # It quotes those datasets, so it is deleted with them if their data is withdrawn.
