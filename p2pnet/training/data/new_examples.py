@@ -18,6 +18,8 @@ from p2pnet.language.import_export import tokenizer_of
 from p2pnet.training.data.training_data import TokenizedPart, TrainingData
 from p2pnet.training.quality.chat_format import ChatFormat
 
+COMPARED_BYTES_MAX = 64 << 20
+
 _Identity = tuple[tuple[str, tuple[int, ...]], ...]  # a sample's questions and replies
 
 
@@ -43,14 +45,14 @@ async def changes_since(
 ) -> Changes:
     """Compares conversations with a job's dataset. Raises NotFoundError or RemoteError."""
     dataset, holders = await datasets.existing(session, dataset_id)
+    if dataset.about.size_bytes > COMPARED_BYTES_MAX:
+        raise NotFoundError(f"the dataset {dataset_id} is too large to be compared")
     x, y, _ = await datasets.download(session, dataset, holders)
     chat, trained = ChatFormat.of(await tokenizer_of(session, graph)), samples_of(x, y)
     if chat is None or trained is None:
         raise NotFoundError(f"the dataset {dataset_id} has no conversations")
-    parts, as_written = (
-        await data.tokenized_parts(session, graph),
-        await data.as_written(session, graph),
-    )
+    parts = await data.tokenized_parts(session, graph)
+    as_written = await data.as_written(session, graph)
     originals = trained[: dataset.about.tokens.originals or None]
     return await asyncio.to_thread(_changes, chat, parts, as_written, trained, originals)
 
@@ -77,9 +79,8 @@ def _changes(
 
     present = list(chain(*as_written, *(part.samples for part in parts)))
     # The job's other samples are variants of the originals, unless it had other kinds of data too.
-    has_all = taught <= {*map(identity, present)} and {*map(_targets, trained)} <= {
-        *map(_targets, present)
-    }
+    has_replies = set(map(_targets, trained)) <= set(map(_targets, present))
+    has_all = has_replies and taught <= set(map(identity, present))
     return Changes(new, concatenate(earlier), len(added), len(taught), has_lost_any=not has_all)
 
 
