@@ -19,6 +19,7 @@ from p2pnet.data.labels import Names
 from p2pnet.data.learned_tables import all_labels, tables_of
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
+from p2pnet.graph.catalogue.operator_graphs import split_outputs
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.graph.settings import TRAIN
 from p2pnet.hops.tensors import Array
@@ -105,7 +106,7 @@ class NetworkInference(NetworkBase):
     async def __call__(self, x: Any) -> Any:
         """Returns the network's output for a batch: a Tensor for a Tensor, otherwise an array.
 
-        The batch dimension comes first.
+        The batch dimension comes first. A module's several outputs come as a tuple or a dict.
 
         Raises:
             UsageError: `x` has a wrong shape or dtype.
@@ -119,7 +120,9 @@ class NetworkInference(NetworkBase):
             raise RemoteError(
                 f"no output for samples {first.first} to {first.last}: {first.reason}"
             )
-        return _same_type_as(x, outcome.output)
+        return split_outputs(
+            (await self._router()).graph.loss.config, _same_type_as(x, outcome.output)
+        )
 
     async def infer(self, x: Any) -> AsyncGenerator[Chunk | Missing, None]:
         """Yields the outputs for any number of samples, in order, as each `Chunk` arrives.

@@ -172,7 +172,6 @@ def _write_outputs(network: Network, x: Any, output: Path, common: CommonOptions
     from p2pnet.client.inference.batched import Missing
     from p2pnet.data.fitting import fit_input
     from p2pnet.training.batches import inputs_by_name
-    from p2pnet.training.evaluation import CLASS_LOSSES
 
     as_table = output.suffix.lower() in TABLES
     if not as_table and output.suffix.lower() not in ("", ".npy"):
@@ -198,8 +197,7 @@ def _write_outputs(network: Network, x: Any, output: Path, common: CommonOptions
                 bar.show(bar.done + len(item.output), samples)
     seconds = time.monotonic() - started
     if as_table:
-        classifies = graph.loss.type in CLASS_LOSSES
-        columns = table_of(result, network.classes(), classifies=classifies)
+        columns = table_of(result, network.classes(), classifies=bool(graph.class_dim))
         if files:
             columns["file"] = list(files)
         write_table(output, columns)

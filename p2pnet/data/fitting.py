@@ -17,6 +17,7 @@ from p2pnet.data.packing import sample_lengths
 from p2pnet.data.token_samples import TokenView, samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.packable import usual_max_length
 from p2pnet.graph.packed import scores_whole_samples
@@ -112,11 +113,12 @@ def _check_batch(graph: CompiledGraph, name: str, array: Array) -> None:
 
 def _check_classes(graph: CompiledGraph, y: Array) -> None:
     """Raises UsageError if the network has too few outputs for a label."""
-    if "class_dim" not in graph.loss.config or y.dtype.kind not in "iu" or not y.size:
+    if not graph.class_dim or y.dtype.kind not in "iu" or not y.size:
         return
     outputs = graph.tensor(graph.output).shape
-    classes = outputs[-1 if graph.loss.config["class_dim"] == -1 else 0]
-    if int(y.max()) >= classes:
+    classes = outputs[-1 if graph.class_dim == -1 else 0]
+    # A loss of the user's own may ignore any label.
+    if int(y.max()) >= classes and graph.loss.type != OPERATOR_LOSS:
         raise UsageError(
             f"there is a label {y.max()}, but {graph.name} has {classes} outputs, for the labels 0 "
             f"to {classes - 1}"

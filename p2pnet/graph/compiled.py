@@ -26,7 +26,8 @@ from p2pnet.graph.catalogue.components import (
 )
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, find_optimizer
-from p2pnet.graph.catalogue.shapes import Shape
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_GRAPH, mixes_samples, program_of
+from p2pnet.graph.catalogue.shapes import Shape, as_int
 from p2pnet.graph.settings import (
     CHAIN,
     DTYPE,
@@ -140,6 +141,16 @@ class CompiledGraph(Settings):
         return last.inputs[0] if by_token and last.inputs[0] in self._by_id else ""
 
     @property
+    def class_dim(self) -> int:
+        """The output's dimension with the target's classes: 1 or -1; 0 if it has none."""
+        return as_int(self.loss.config.get("class_dim", 0))
+
+    @cached_property
+    def mixes_samples(self) -> bool:
+        """Whether an operator graph may let a batch's samples affect each other's outputs."""
+        return any(mixes_samples(node.config) for node in self.nodes)
+
+    @property
     def has_usual_schedule(self) -> bool:
         """Whether its jobs warm up and decay by default."""
         return self.rounds > 0 and self.is_packed
@@ -249,7 +260,9 @@ class CompiledGraph(Settings):
         """
         node = self._by_id[vnode]
         statistics = 0
-        if self.copied and "running_mean" in node.buffers and not node.frozen:
+        if self.copied and node.type == OPERATOR_GRAPH and not node.frozen:
+            statistics = program_of(node.config).updated_values
+        elif self.copied and "running_mean" in node.buffers and not node.frozen:
             statistics = 2 * self.micro_batches * math.prod(node.buffers["running_mean"].shape)
         return self.gradient_values(vnode) + statistics
 

@@ -26,6 +26,7 @@ from p2pnet.graph.catalogue.config import Config, fill
 from p2pnet.graph.catalogue.functions import CONSTANTS_MAX
 from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import find_loss, find_optimizer
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS, program_of, scratch_bytes
 from p2pnet.graph.catalogue.shapes import ShapeError, as_shape, show
 from p2pnet.graph.compiled import (
     EARLIER_LABELS,
@@ -278,6 +279,7 @@ def _compile_node(
     item = DTYPE_BYTES[DTYPE]
     # A step's new buffers are kept in addition to the old ones until it is decided.
     state_bytes = kept * item + 2 * sum(spec.size_bytes for spec in buffers.values())
+    state_bytes += component.scratch(own)
     if state_bytes > NODE_BYTES_MAX:
         raise SpecError(f"{draft.id}: {draft.type} has too many parameters for any host")
     flops = component.flops(own, shapes, output.shape)
@@ -348,7 +350,10 @@ def _compile_loss(
         target = TensorSpec(*kind.target(config, prediction.shape))
     except ShapeError as error:
         raise _shape_error(draft, str(error), known) from None
+    check_tensor("the target", target)
     count = math.prod(prediction.shape)
+    program = program_of(config) if draft.type == OPERATOR_LOSS else None
+    saved_bytes, flops = (2 * program.sample_bytes, program.sample_flops) if program else (0, 0)
     node = Node(
         id=draft.id,
         type=draft.type,
@@ -357,10 +362,10 @@ def _compile_loss(
         output=TensorSpec(()),
         param_shapes={},
         param_bytes=0,
-        state_bytes=0,
-        activation_bytes=2 * prediction.size_bytes + target.size_bytes,
-        flops_forward=kind.flops_per_element * count,
-        flops_backward=2 * count,
+        state_bytes=scratch_bytes(config) if program else 0,
+        activation_bytes=2 * prediction.size_bytes + target.size_bytes + saved_bytes,
+        flops_forward=kind.flops_per_element * count + flops,
+        flops_backward=2 * count + flops,
         group=draft.group,
     )
     return node, target

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS
 from p2pnet.graph.compiled import CompiledGraph, per_graph
 from p2pnet.graph.settings import CHAIN, IN_FLIGHT_MAX, INTEGER_DTYPE, USUAL_BATCH
 
@@ -28,7 +29,8 @@ def is_splittable(graph: CompiledGraph) -> bool:
     loss = graph.loss
     return (
         graph.learning == CHAIN
-        and loss.type != GIVEN_GRADIENT
+        and loss.type not in (GIVEN_GRADIENT, OPERATOR_LOSS)
+        and not graph.mixes_samples
         and not loss.config.get("weight")
         and loss.config.get("ignore_index", IGNORED) == IGNORED
         and not any(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from p2pnet.graph.catalogue.components import ADAPTER, SOFT_CAP
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_GRAPH, program_of
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.settings import INTEGER_DTYPE
 
@@ -65,6 +66,8 @@ def _is_per_token(node: Node) -> bool:
     config = node.config
     if node.type in _NORMS:
         return config["normalized_shape"] == node.output.shape[1:]
+    if node.type == OPERATOR_GRAPH:
+        return program_of(config).is_identity
     if node.type == "Weighted":
         return config["function"] in _ELEMENTWISE and len(node.param_shapes["weight"]) <= 1
     if node.type in _ALONG_DIM:

@@ -37,7 +37,8 @@ from pydantic import (
 from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, SpecError, reraised
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
-from p2pnet.graph.catalogue.shapes import head_features
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS, program_of
+from p2pnet.graph.catalogue.shapes import Shape, head_features
 from p2pnet.graph.compiled import CompiledGraph, Node, ParameterGroup
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.default_split import default_micro_batches
@@ -134,17 +135,32 @@ def _ends_of(graph: CompiledGraph, blocks: Mapping[str, str]) -> dict[str, None]
     return ends
 
 
+def _head_loss(graph: CompiledGraph) -> tuple[dict[str, object], Shape]:
+    """The settings of the heads' loss, and the shape that they predict.
+
+    A model's own loss may need all its outputs. Heads then learn the target by a standard loss.
+    """
+    loss, prediction = graph.loss, graph.tensor(graph.output).shape
+    if loss.type != OPERATOR_LOSS:
+        inherited = [key for key in ("label_smoothing", "class_dim") if key in loss.config]
+        return {"loss": loss.type, **{key: loss.config[key] for key in inherited}}, prediction
+    if graph.target.dtype == DTYPE:
+        return {"loss": "MSELoss"}, graph.target.shape or (1,)
+    prediction = next((each.shape for each in program_of(loss.config).outputs), prediction)
+    class_dim = 1 if prediction[1:] == graph.target.shape else -1
+    return {"loss": "CrossEntropyLoss", "class_dim": class_dim}, prediction or (1,)
+
+
 def _head(graph: CompiledGraph, node: Node, block: str, head: str) -> Draft:
-    given, prediction = node.output.shape, graph.tensor(graph.output).shape
-    loss = graph.loss
-    inherited = [key for key in ("label_smoothing", "class_dim") if key in loss.config]
-    config: dict[str, object] = {"loss": loss.type, **{key: loss.config[key] for key in inherited}}
+    given = node.output.shape
+    config, prediction = _head_loss(graph)
+    classifies = config["loss"] == "CrossEntropyLoss"
     if not given:
         raise SpecError(f"{node.id} ends a block, but returns a single number: a head needs more")
-    classes_last = loss.type != "CrossEntropyLoss" or config["class_dim"] == -1
+    classes_last = not classifies or config["class_dim"] == -1
     if given[:-1] == prediction[:-1] and (classes_last or len(prediction) == 1):
         over, outputs = "last", prediction[-1]
-    elif loss.type == "CrossEntropyLoss" and len(prediction) > 1:
+    elif classifies and len(prediction) > 1:
         raise SpecError(
             f"{node.id} ends a block and returns {list(given)}, from which a head cannot predict "
             f"the classes of {list(prediction)}: put it in one group with the next node"

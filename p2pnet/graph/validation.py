@@ -5,6 +5,7 @@ from __future__ import annotations
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_GRAPH, program_of
 from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.packable import why_not_packable
@@ -28,6 +29,8 @@ def check_graph(graph: CompiledGraph) -> None:
             f"experts: train needs the loss {GIVEN_GRADIENT}, as callers send the gradient of the "
             f"output, but {loss.id} is {loss.type}"
         )
+    if graph.copied and graph.micro_batches > 1:
+        _check_no_updates(graph)
     if graph.learning == LOCAL:
         _check_all_taught(graph)
     if graph.is_packed:
@@ -52,6 +55,16 @@ def _check_all_used(graph: CompiledGraph) -> None:
             raise SpecError(
                 f"{node.id} would not learn, as no gradient flows back from its consumers: "
                 "freeze it (trainable: false, or requires_grad_(False))"
+            )
+
+
+def _check_no_updates(graph: CompiledGraph) -> None:
+    # Replicas can join BatchNorm's statistics, but not the results of any function.
+    for node in graph.nodes:
+        if node.type == OPERATOR_GRAPH and program_of(node.config).updates:
+            raise SpecError(
+                f"{node.id} changes buffers in its forward, so with replicas it needs "
+                "micro_batches: 1"
             )
 
 

@@ -30,7 +30,6 @@ from p2pnet.v1 import log_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.step_events import Metrics
 
-CLASS_LOSSES = ("CrossEntropyLoss", "NLLLoss")
 CONFUSION_CLASSES_MAX = 1000  # for a confusion matrix
 
 SampleLosses = dict[int, float]
@@ -168,7 +167,7 @@ def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
 
 def accuracy_of(graph: CompiledGraph, correct: int, predictions: int) -> float | None:
     """Returns the share of correct predictions; None if the network does not classify."""
-    return correct / predictions if graph.loss.type in CLASS_LOSSES and predictions else None
+    return correct / predictions if graph.class_dim and predictions else None
 
 
 class ErrorMetrics:
@@ -184,8 +183,8 @@ class ErrorMetrics:
         self._absolute_error = 0.0
         self._axis: int | None = None
         self._predicts_tokens = False
-        if graph.loss.type in CLASS_LOSSES:
-            self._predicts_tokens = graph.loss.config["class_dim"] == -1
+        if graph.class_dim:
+            self._predicts_tokens = graph.class_dim == -1
             self._axis = -1 if self._predicts_tokens else 1
             shape = graph.tensor(graph.output).shape
             self._classes = shape[-1 if self._predicts_tokens else 0]

@@ -19,7 +19,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.training import jobs
 from p2pnet.training.batches import async_batches
 from p2pnet.training.epochs import EpochBatches
-from p2pnet.training.evaluation import CLASS_LOSSES, score_json
+from p2pnet.training.evaluation import score_json
 from p2pnet.training.feeder.drivers import BatchDriver, RunProgress, StepDriver
 from p2pnet.training.feeder.feeder_events import StepResult
 from p2pnet.training.feeder.step_queue import QueuedBatch, StepQueue
@@ -60,7 +60,7 @@ class EpochMetrics:
         return {
             "epoch": self._number,
             "loss": self._loss / predictions,
-            "accuracy": self._correct / predictions if graph.loss.type in CLASS_LOSSES else None,
+            "accuracy": self._correct / predictions if graph.class_dim else None,
             "samples_per_s": self._samples / seconds,
             **({"tokens_per_s": self._tokens / seconds} if graph.is_packed else {}),
         }

@@ -16,6 +16,7 @@ from p2pnet.graph.catalogue import (
     functions,
     kinds,
     mixture_of_experts,
+    operator_graphs,
     sequences,
     shapes,
     shared_kv,
@@ -37,8 +38,8 @@ from p2pnet.graph.catalogue.config import (
 )
 from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import CLASS_DIM, SMOOTHING, nearest
+from p2pnet.graph.catalogue.operator_graphs import INPUTS_MAX, OPERATOR_GRAPH
 
-INPUTS_MAX = 64
 TIED_HOME = "Embedding"  # whose weight a tied node shares
 LOCAL_HEAD = "LocalHead"  # a block's own loss, which takes "y" like the network's loss
 ADAPTER = "Adapter"  # LoRA: supplies low-rank updates of another node's weights
@@ -166,6 +167,17 @@ COMPONENTS: dict[str, Component] = {
         dtypes=_ANY_DTYPE,
         flops=functions.function_flops,
         backward=2,
+    ),
+    OPERATOR_GRAPH: Component(
+        keys=(operator_graphs.PROGRAM_KEY,),
+        optional_inputs=INPUTS_MAX - 1,
+        dtypes=_ANY_DTYPE,
+        shape=operator_graphs.output_shape,
+        params=operator_graphs.parameters,
+        buffers=operator_graphs.buffers,
+        saved=operator_graphs.saved_values,
+        scratch=operator_graphs.scratch_bytes,
+        flops=operator_graphs.sample_flops,
     ),
     "Compare": Component(
         keys=(choice("function", *functions.COMPARISONS), factor("value", 0.0)),

@@ -30,6 +30,7 @@ class Component:
         dtypes: the dtypes that its inputs may have.
         shape: infers the output shape; raises ShapeError.
         saved: how many intermediate values are saved for the backward pass.
+        scratch: the bytes that a pass needs whatever its batch.
         tied: it shares an Embedding's weight, and its rules get that Embedding's config.
         neighbour: the external system that computes it; "": its host.
         packed: its weights can be quantized (`Settings.weights`).
@@ -49,6 +50,7 @@ class Component:
     params: Callable[[Config], dict[str, Shape]] = shapes.no_params
     buffers: Callable[[Config], dict[str, tuple[Shape, str]]] = lambda config: {}
     saved: Callable[[Config, Shapes], int] = lambda config, inputs: 0
+    scratch: Callable[[Config], int] = lambda config: 0
     tied: bool = False
     neighbour: str = ""
     packed: bool = False

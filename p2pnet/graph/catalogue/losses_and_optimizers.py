@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.config import Config, Key, betas, choice, flag, integer, number, numbers
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS, PROGRAM_KEY, target_of
 from p2pnet.graph.catalogue.shapes import Shape, class_target, same_target
 
 GIVEN_GRADIENT = "GivenGradient"  # the loss whose target is the gradient of the output
@@ -46,7 +47,7 @@ _OF_CLASSES = (
     integer("ignore_index", -(2**31), 2**31 - 1, default=IGNORED),
 )
 
-# Only means over the batch are supported; a smaller last batch is weighted by its size.
+# torch's losses are means over the batch; a smaller last batch is weighted by its size.
 # GivenGradient's target is the output's gradient, which the caller computes: the loss is the inner
 # product of both, whose gradient is the target.
 LOSSES: dict[str, Loss] = {
@@ -58,6 +59,8 @@ LOSSES: dict[str, Loss] = {
     "CrossEntropyLoss": Loss((_MEAN, SMOOTHING, *_OF_CLASSES), class_target, 8),
     "NLLLoss": Loss((_MEAN, *_OF_CLASSES), class_target, 2),
     GIVEN_GRADIENT: Loss((), same_target, 2),
+    # Any other function of the output and the target; `class_dim` 0: the target is not classes.
+    OPERATOR_LOSS: Loss((PROGRAM_KEY, integer("class_dim", -1, 1, default=1)), target_of, 2),
 }
 
 

@@ -221,6 +221,7 @@ class Inference:
                 generated = loaded.decoder.parse_generation(request, head.tokens)
         if request.session:
             self._recent.used(request.session, self.me, loop_time())
+        samples_max = len(tensor) if net.graph.mixes_samples else net.graph.batch_max
         for stage, place in head.places:
             here = _Pass(net, loaded, stage, common, head.tokens, choice, generated)
             self._drivers[here.is_urgent].feed(
@@ -233,7 +234,7 @@ class Inference:
                     size_bytes=tensor.nbytes,
                     tensor=tensor,
                     where=here,
-                    together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
+                    together_max=SESSIONS_MAX if request.session else samples_max,
                     session=request.session,
                     shared=0 if alone or head.tokens > 1 else head.tokens,
                     owner=(net.network_id, net.term),

@@ -6,6 +6,7 @@ Importing this module imports torch, which only compute workers do (`p2pnet.vnod
 from __future__ import annotations
 
 import hashlib
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import cast
@@ -13,17 +14,19 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from p2pnet.errors import P2PNetError, ResourceError
+from p2pnet.errors import MalformedError, P2PNetError, ResourceError
 from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
+from p2pnet.graph.catalogue.operator_graphs import program_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.buffers import Buffers
-from p2pnet.vnode.layers.devices import CPU_DEVICE, is_out_of_memory, moved
+from p2pnet.vnode.layers.devices import CPU_DEVICE, is_out_of_memory, moved, seeded
 from p2pnet.vnode.layers.frozen_weights import load_frozen, unfilled
 from p2pnet.vnode.layers.input_validation import InputValidator, dtype_and_shape
 from p2pnet.vnode.layers.module_factory import module_factory
 from p2pnet.vnode.layers.modules import Embedding
+from p2pnet.vnode.layers.operator_graph import ProgramError, traits_of
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, to_array, to_tensor
 from p2pnet.vnode.streaming.disk_state import DiskState
 
@@ -32,6 +35,8 @@ _ON_CPU = ("AdaptiveAvgPool1d", "AdaptiveAvgPool2d", "AdaptiveMaxPool2d", "Upsam
 _NOT_DETERMINISTIC = " does not have a deterministic implementation"  # in torch's errors
 _RECURRENT = ("LSTM", "GRU")  # with dropout, whose masks only the CPU can repeat
 _TORCH_ERRORS = (RuntimeError, MemoryError, IndexError, ValueError, TypeError)
+# Held by forward passes that use torch's one random generator, or that change their module.
+ALONE = threading.Lock()
 
 
 def init_seed(seed: int, vnode: str) -> int:
@@ -95,6 +100,10 @@ class InferenceComponent:
         self.draws = any(self.config.get(key, 0.0) for key in ("p", "dropout"))
         on_cpu = type in _ON_CPU or self.config.get("function") == "cumsum"
         on_cpu |= type in _RECURRENT and self.draws
+        traits = traits_of(program_of(self.config)) if "program" in self.config else None
+        if traits is not None:
+            self.draws, on_cpu = traits.draws, traits.needs_cpu
+        self._draws_in_eval = traits is not None and traits.draws_in_eval
         self.device = CPU_DEVICE if on_cpu else torch.device(device)
         self.kernels = kernels and self.device.type == "cpu"
         create = module_factory(type)
@@ -107,7 +116,8 @@ class InferenceComponent:
                 made = create(**self.config)
             self.module = made if seed is None else made.to(self.device)
         self._buffers = Buffers(self.module)
-        self._has_modes = self.draws or bool(self._buffers.own)  # eval mode changes its output
+        # whether eval mode changes its output
+        self._has_modes = self.draws or (traits.has_modes if traits else bool(self._buffers.own))
         self._params = dict(self.module.named_parameters())
 
     def infer(
@@ -204,7 +214,11 @@ class InferenceComponent:
     def _evaluating(self) -> Iterator[None]:
         self.module.eval()
         try:
-            yield
+            if self._draws_in_eval:  # the same noise for every request, on every host
+                with ALONE, seeded(init_seed(0, self.vnode), self.device):
+                    yield
+            else:
+                yield
         finally:
             self.module.train()
 
@@ -229,6 +243,11 @@ class InferenceComponent:
             return ResourceError(
                 f"there is not enough memory for {self.vnode}: use smaller batches"
             )
+        if isinstance(error, ProgramError):
+            return MalformedError(f"{self.vnode} {error}")
+        if "program" in self.config and _NOT_DETERMINISTIC not in str(error):
+            cause = str(error).strip().partition("\n")[0][:200]  # such as an index out of range
+            return MalformedError(f"{self.validator.misfit(inputs)}: {cause}")
         operation, found, _ = str(error).partition(_NOT_DETERMINISTIC)
         if found:
             return ResourceError(

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from p2pnet.graph.catalogue.components import ADAPTER, LOCAL_HEAD
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_GRAPH, OPERATOR_LOSS
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode.layers.attention import (
     MaskedAttention,
@@ -32,6 +33,7 @@ from p2pnet.vnode.layers.functions import (
     Weighted,
 )
 from p2pnet.vnode.layers.lora import Adapter, Linear
+from p2pnet.vnode.layers.operator_graph import OperatorGraph
 from p2pnet.vnode.layers.recurrent import GRU, LSTM
 
 
@@ -216,6 +218,8 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
     **{name: getattr(nn, name) for name in _PLAIN},
     **{kind.__name__: kind for kind in _OWN},
     **{name: partial(Stateless, function) for name, function in _STATELESS.items()},
+    OPERATOR_GRAPH: OperatorGraph,
+    OPERATOR_LOSS: OperatorGraph,
     ADAPTER: Adapter,
     "HivemindExpert": nn.Identity,  # a placeholder: the hivemind feature calls the real expert
     LOCAL_HEAD: LocalHead,

@@ -31,7 +31,7 @@ from p2pnet.graph.settings import EVERYTHING
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.layers.buffers import Buffers
-from p2pnet.vnode.layers.components import InferenceComponent
+from p2pnet.vnode.layers.components import ALONE, InferenceComponent
 from p2pnet.vnode.layers.devices import CPU_DEVICE, moved, seeded
 from p2pnet.vnode.layers.head_loss import head_loss
 from p2pnet.vnode.layers.input_validation import dtype_and_shape
@@ -41,9 +41,6 @@ from p2pnet.vnode.state import OPTIMIZER, Expected, check_state
 from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.training.step_events import Metrics
-
-# Held by forward passes that use torch's one random generator, or that change their module.
-_ALONE = threading.Lock()
 
 
 @dataclass(slots=True)
@@ -131,7 +128,7 @@ class Component(InferenceComponent):
     @property
     def needs_order(self) -> bool:
         """Whether a forward pass updates running statistics, or swaps in stashed weights."""
-        updates = bool(self._buffers.own) and not (self._frozen or self._buffers.spread)
+        updates = bool(self._buffers.changing) and not (self._frozen or self._buffers.spread)
         return updates or self._stash > 0
 
     @property
@@ -194,8 +191,8 @@ class Component(InferenceComponent):
             for tensor, device, want in zip(inputs, devices, wanted, strict=True)
         ]
         statistics: list[Tensor] = []
-        if self._frozen and self._buffers.own:  # running statistics stay as they are
-            holding = self._evaluating()
+        if self._frozen and self._buffers.own and not self._buffers.of_program:
+            holding = self._evaluating()  # running statistics stay as they are
         elif self._buffers.spread:
             holding = self._buffers.measuring(micro_batch, statistics)
         else:
@@ -204,7 +201,7 @@ class Component(InferenceComponent):
         params = self._older[-age] if older else self.params
         aged = self._using_stashed(params) if older else nullcontext()
         with (
-            _ALONE if self.draws or self._buffers.own else nullcontext(),
+            ALONE if self.draws or self._buffers.changing else nullcontext(),
             torch.enable_grad(),
             self.translating_errors(inputs),
             seeded(draw, self.device) if self.draws else nullcontext(),
@@ -259,7 +256,10 @@ class Component(InferenceComponent):
                 total = total + gradient.to(self.device)
         targets = [leaf for leaf in done.leaves if leaf.requires_grad] + done.params
         found: list[Tensor] = []
-        if targets:
+        if targets and self._buffers.of_program:
+            with self.translating_errors(done.leaves):
+                found = _gradients_or_zeros(output, targets, total)
+        elif targets:
             with self._memory():
                 found = list(torch.autograd.grad(output, targets, total))
         self._last.bound = self._bound(done, total)
@@ -401,7 +401,7 @@ class Component(InferenceComponent):
             prediction, measure = self.module.predict(given, target), self.module.loss
         loss: Tensor = measure(prediction, target)
         value = float(loss.detach())
-        if target.is_floating_point():
+        if target.is_floating_point() or not self.config["class_dim"]:
             return loss, Metrics(value, 0, len(target))
         predicted = prediction.detach().argmax(dim=as_int(self.config["class_dim"]))
         targets_count = int((target != as_int(self.config.get("ignore_index", IGNORED))).sum())
@@ -426,6 +426,13 @@ class Component(InferenceComponent):
             yield
         finally:
             self._use(self._params)
+
+
+def _gradients_or_zeros(output: Tensor, targets: list[Tensor], total: Tensor) -> list[Tensor]:
+    """An operator graph may detach any of its inputs and parameters."""
+    if not output.requires_grad:
+        return [torch.zeros_like(target) for target in targets]
+    return list(torch.autograd.grad(output, targets, total, materialize_grads=True))
 
 
 def _mean_loss(sums: Tensor, target: Tensor) -> tuple[Tensor, Metrics]:

@@ -274,7 +274,7 @@ def test_shapes_of_layers_without_a_torch_class(
 
 
 @pytest.mark.parametrize("prediction", [(10,), (10, 4)])
-@pytest.mark.parametrize("name", [name for name in LOSSES if name != GIVEN_GRADIENT])
+@pytest.mark.parametrize("name", sorted(LOSSES.keys() - {GIVEN_GRADIENT, "OperatorLoss"}))
 def test_targets_match_torch_losses(name: str, prediction: Shape) -> None:
     config = fill("loss", LOSSES[name].keys, {})
     shape, dtype = LOSSES[name].target(config, prediction)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -18,7 +19,30 @@ from p2pnet.vnode.layers.components import init_seed
 from p2pnet.vnode.training.component import Component
 
 NUMBERS = np.arange(12, dtype=np.float32).reshape(2, 6)
+PROGRAM = {
+    "inputs": [{"shape": [2, 6]}],
+    "tensors": [
+        {"name": "scale", "kind": "parameter", "shape": [6]},
+        {
+            "name": "shift",
+            "kind": "constant",
+            "shape": [2, 6],
+            "data": pack_constant(NUMBERS.tobytes()),
+        },
+    ],
+    "steps": [
+        ["ones.default", {"size": [{"batch": [1, 0]}, 1, 1]}],
+        [
+            "addcmul.default",
+            {"self": {"value": 2}, "tensor1": {"value": 0}, "tensor2": {"value": 1}},
+        ],
+        ["add.Tensor", {"self": {"value": 4}, "other": {"value": 3}}],
+    ],
+    "result": 5,
+    "shape": [2, 6],
+}
 CONFIGS: dict[str, dict[str, object]] = {
+    "OperatorGraph": {"program": json.dumps(PROGRAM)},
     "GroupNorm": {"num_groups": 1, "num_channels": 2},
     "PReLU": {"num_parameters": 2},
     "LeakyReLU": {"negative_slope": 0.2},

@@ -144,6 +144,7 @@ def test_the_catalogue_and_torch_agree() -> None:
     assert set(MAKES) == set(COMPONENTS) - LANGUAGE_TYPES - {
         "TiedLinear", "LocalHead", "HivemindExpert", "Adapter",
         "TokenEmbedding",  # compared with transformers
+        "OperatorGraph",  # compared in tests/from_torch
     }  # fmt: skip
     for type in set(COMPONENTS) - LANGUAGE_TYPES - {"TiedLinear"}:
         check_param_shapes(type)
