@@ -270,7 +270,10 @@ class _Comparison:
             ours = found.buffers[name] if name in found.buffers else before[name]
             yield f"the buffer {name}", ours, partial(_buffer, name), 0.0
         what = "the loss" if wanted.gradients else "the output"
-        yield what, found.output, lambda results: results.output, 0.0
+        output = found.output
+        if output.ndim == wanted.output.ndim == 2:  # eval mode may omit the last of several outputs
+            output = output[:, : wanted.output.shape[1]]
+        yield what, output, lambda results: results.output, 0.0
 
     def _optimizer_difference(self, found: Results, wanted: Results) -> str:
         gradients = {

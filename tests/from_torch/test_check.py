@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from p2pnet.client import submission
 from p2pnet.errors import ResourceError, SpecError
 from p2pnet.from_torch import check, conversion
-from p2pnet.from_torch.models import spec_of
+from p2pnet.from_torch.models import spec_and_loss
 from p2pnet.from_torch.reference import Reference
 from p2pnet.vnode.training.component import Component
 
@@ -57,12 +57,12 @@ FAULTS: dict[str, Callable[[Spec], None]] = {
 
 @pytest.mark.parametrize("message", FAULTS)
 def test_fault_of_the_converter_is_named(message: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def faulty(*given: Any, **options: Any) -> Spec:
-        spec = spec_of(*given, **options)
+    def faulty(*given: Any, **options: Any) -> Any:
+        spec, loss = spec_and_loss(*given, **options)
         FAULTS[message](spec)
-        return spec
+        return spec, loss
 
-    monkeypatch.setattr(conversion, "spec_of", faulty)
+    monkeypatch.setattr(conversion, "spec_and_loss", faulty)
     with pytest.raises(SpecError, match=f"would differ from the module in training: .*{message}"):
         convert(layers())
 

@@ -76,10 +76,13 @@ def test_layer_used_twice_becomes_two_nodes() -> None:
     assert [node["id"] for node in spec(model)["nodes"]] == ["0", "1", "2", "3", "4"]
 
 
-def test_shared_weights_are_not_treated_as_separate() -> None:
+def test_all_uses_of_a_layer_are_in_one_node() -> None:
     shared = nn.Linear(6, 6)
-    with pytest.raises(SpecError, match="layer 2 "):
-        spec(nn.Sequential(shared, nn.ReLU(), shared))
+    nodes = spec(nn.Sequential(shared, nn.ReLU(), shared, nn.Linear(6, 3)))["nodes"]
+    assert [(node["id"], node["type"]) for node in nodes] == [
+        ("0", "OperatorGraph"),
+        ("3", "Linear"),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -87,7 +90,6 @@ def test_shared_weights_are_not_treated_as_separate() -> None:
     [
         (nn.Sequential(), "no layers"),
         (nn.Sequential(nn.ReLU(), nn.Linear(6, 3)), "pass input_shape="),
-        (nn.Sequential(nn.Linear(6, 8), nn.CELU()), "layer 1 has the unknown type 'CELU'"),
         (nn.Sequential(nn.Linear(6, 8), nn.Conv1d(1, 1, 1)), "layer 1 fails"),
     ],
 )

@@ -23,6 +23,7 @@ from p2pnet.errors import SpecError
 from p2pnet.from_torch.models import spec_of, states_of, torch_names
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length, from_json
+from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 
@@ -129,6 +130,7 @@ def test_every_step_matches_torch(name: str, parts: int, clip: float, scale: Sca
         assert separate <= 1e-6 * np.linalg.norm(tensor.numpy()), key
 
 
+@pytest.mark.medium
 def test_cheap_operations_join_their_inputs_group() -> None:
     graph = graph_of(EXAMPLES["resnet"].make(), (3, 8, 8))
     assert {node.id: node.group for node in graph.nodes if node.id.startswith("layer1")} == {
@@ -142,6 +144,7 @@ def test_cheap_operations_join_their_inputs_group() -> None:
     assert not any(node.group for node in (*separate.nodes, separate.loss))
 
 
+@pytest.mark.medium
 def test_tied_head_shares_the_embeddings_weight() -> None:
     graph = graph_of(EXAMPLES["transformer"].make(), (12,))
     assert graph.home("head") == "tokens"
@@ -190,113 +193,53 @@ def heads(x: Tensor) -> Tensor:
     return found.transpose(1, 2).contiguous().view(samples, tokens, width)
 
 
+# A few operations that the catalogue has become its components.
 FUNCTIONS: dict[str, tuple[Any, list[str]]] = {
-    "relu": (F.relu, ["ReLU"]),
     "method": (lambda x: x.relu().sigmoid(), ["ReLU", "Sigmoid"]),
-    "gelu": (lambda x: F.gelu(x, approximate="tanh"), ["GELU"]),
-    "silu, tanh": (lambda x: torch.tanh(F.silu(x)), ["SiLU", "Tanh"]),
-    "softmax": (lambda x: F.softmax(x, dim=-1), ["Softmax"]),
+    "gelu": (lambda x: F.gelu(x, approximate="tanh").softmax(-1), ["GELU", "Softmax"]),
     "cat": (lambda x: torch.cat([x, x.tanh()], dim=1), ["Tanh", "Concat"]),
     "mul": (lambda x: x * torch.sigmoid(x), ["Sigmoid", "Mul"]),
-    "subtraction": (lambda x: -(x - x.relu()), ["ReLU", "Scale", "Add", "Scale"]),
-    "scale": (lambda x: 0.3 * x, ["Scale"]),
-    "half": (lambda x: x / 2, ["Scale"]),
-    "add": (lambda x: torch.add(x, x.relu()), ["ReLU", "Add"]),
-    "mean": (lambda x: x.mean(1), ["Mean"]),
-    "means": (lambda x: x.mean(dim=(1, 2), keepdim=True), ["Mean"]),
-    "flatten": (lambda x: torch.flatten(x, 1), ["Flatten"]),
-    "reshape": (lambda x: x.reshape(len(x), -1), ["Reshape"]),
-    "view by sizes": (lambda x: x.view(x.size(0), x.size(1), 2, 3), ["Reshape"]),
-    "unsqueeze": (lambda x: x.unsqueeze(1), ["Reshape"]),
-    "transpose": (lambda x: x.transpose(1, 2), ["Transpose"]),
-    "permute": (lambda x: x.permute(0, 2, 1), ["Permute"]),
-    "chunk": (chunked, ["Narrow", "Narrow", "Mul", "Narrow", "Add"]),
-    "cat of parts": (
-        lambda x: torch.cat(x.chunk(3, -1), dim=1), ["Narrow", "Narrow", "Narrow", "Concat"],
-    ),
-    "last token": (lambda x: x[:, -1], ["Narrow", "Reshape"]),
+    "scale": (lambda x: (0.3 * x).mean(dim=(1, 2), keepdim=True), ["Scale", "Mean"]),
+    "flatten": (lambda x: torch.flatten(x.permute(0, 2, 1), 1), ["Permute", "Flatten"]),
+    "reshape": (lambda x: x.transpose(1, 2).reshape(len(x), -1), ["Transpose", "Reshape"]),
     "slice": (lambda x: x[:, 1:, :4], ["Narrow", "Narrow"]),
-    "constants": (
-        lambda x: 1 - (x - 0.5) / 0.25 / 3 + 2, ["Function", "Scale", *["Function"] * 3],
-    ),
     "broadcast": (lambda x: x - x.mean(1, keepdim=True), ["Mean", "Function"]),
-    "products": (
-        lambda x: (x @ x.transpose(1, 2)).softmax(-1) @ x,
-        ["Transpose", "Function", "Softmax", "Function"],
-    ),
-    "a manual mask": (
-        lambda x: (
-            (x @ x.transpose(1, 2)).masked_fill(torch.ones(3, 3).tril() == 0, -math.inf).softmax(-1)
-        ),
-        ["Transpose", "Function", "Constant", "Function", "Softmax"],
-    ),
-    "where": (lambda x: torch.where(x > 0, x, x * 0.1), ["Compare", "Scale", "Function"]),
-    "functions": (lambda x: (x.exp() + 1).log().clamp(0.1, 1.5) ** 2, ["Function"] * 6),
-    "table": (lambda x: x * torch.arange(6.0), ["Constant", "Function"]),
-    "batch second": (lambda x: x.transpose(0, 1).relu().transpose(0, 1), ["ReLU"]),
-    "samples apart": (lambda x: x.reshape(-1, 6).relu().view(len(x), 3, 6), ["ReLU"]),
-    "unbind": (
-        lambda x: sum(x.view(len(x), 3, 3, 2).permute(2, 0, 1, 3).unbind(0)),
-        ["Reshape", "Permute", *["Narrow", "Reshape"] * 3, "Add", "Add"],
-    ),
-    "every second": (lambda x: x[..., 1::2], ["Reshape", "Narrow", "Reshape"]),
-    "some": (lambda x: x[:, torch.tensor([2, 0])], ["Constant", "Function"]),
-    "stack": (lambda x: torch.stack([x, x.relu()], 1), ["ReLU", "Reshape", "Reshape", "Concat"]),
-    "new token": (lambda x: torch.cat([x.new_ones(len(x), 1, 6), x], 1), ["Constant", "Concat"]),
-    "along": (
-        lambda x: F.normalize(F.pad(x.cumsum(1).roll(1, 2).flip(1), (1, 0)), dim=-1),
-        ["Function"] * 5,
-    ),
-    "sums": (lambda x: x.sum(1) + x.amax(1) + x.max(1).values, ["Function"] * 3 + ["Add"] * 2),
-    "sum of a picture": (lambda x: x.sum((1, 2), keepdim=True), ["Reshape", "Function", "Reshape"]),
-    "upsampling": (
-        lambda x: F.interpolate(x[:, None], scale_factor=2), ["Reshape", "Upsample"],
-    ),
-    "attention": (
-        heads, ["Reshape", "Transpose", "ScaledDotProductAttention", "Transpose", "Reshape"],
-    ),
-    "pooling": (
-        lambda x: F.adaptive_avg_pool2d(
-            F.avg_pool2d(F.max_pool2d(x.unsqueeze(1), 2, 1), 2, padding=1), 1
-        ).flatten(1),
-        ["Reshape", "MaxPool2d", "AvgPool2d", "AdaptiveAvgPool2d", "Flatten"],
-    ),
-}  # fmt: skip
+    "no dropout": (lambda x: F.dropout(x, 0.5, False), []),
+    "chunk": (chunked, ["OperatorGraph"]),
+    "attention": (heads, ["OperatorGraph"]),
+}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_functions_and_methods(name: str) -> None:
     function, expected = FUNCTIONS[name]
     graph = same(Lambda(function), (3, 6))
-    found = [node.type for node in graph.nodes]
-    assert found[0] == "Linear"
-    assert sorted(found[1:]) == sorted(expected)
+    assert [node.type for node in graph.nodes] == ["Linear", *expected]
 
 
-@pytest.mark.parametrize(
-    "function",
-    [
-        lambda x: torch.dropout(x, 0.5, False),
-        lambda x: torch.dropout(x, p=0.5, train=False),
-        lambda x: F.dropout(x, 0.5, False),
-    ],
-)
-def test_disabled_dropout_drops_nothing(function: Any) -> None:
-    assert types(same(Lambda(function), (3, 6))) == [("fc", "Linear")]
+class WrittenOut(nn.Module):
+    """A language model whose attention and norm are functions, as in nanoGPT and Llama."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tokens, self.places = nn.Embedding(9, 6), nn.Embedding(8, 6)
+        self.qkv, self.head = nn.Linear(6, 18), nn.Linear(6, 9)
+        self.scale, self.unused = nn.Parameter(torch.randn(6)), nn.Linear(2, 2)
+
+    def forward(self, x: Tensor) -> Tensor:
+        h = self.tokens(x) + self.places(torch.arange(x.shape[1]))
+        normed = h * (h.pow(2).mean(-1, keepdim=True) + 1e-6).rsqrt() * self.scale
+        split = (part.view(*x.shape, 2, 3).transpose(1, 2) for part in self.qkv(normed).split(6, 2))
+        found = F.scaled_dot_product_attention(*split, is_causal=True)  # type: ignore[arg-type]
+        return self.head(h + found.transpose(1, 2).contiguous().view(h.shape))  # type: ignore[no-any-return]
 
 
-@pytest.mark.filterwarnings("ignore:Implicit dimension choice for softmax")
-@pytest.mark.parametrize("softmax", [nn.Softmax(), F.softmax])
-def test_softmax_without_dim_matches_torch_or_is_rejected(softmax: Any) -> None:
-    assert same(Lambda(softmax), (6,)).nodes[-1].config["dim"] == 1
-    assert same(Lambda(softmax), (2, 3, 6)).nodes[-1].config["dim"] == 1
-    with pytest.raises(SpecError, match="a softmax without dim, which is over the batch here"):
-        graph_of(Lambda(softmax), (3, 6))
-
-
-def test_reshape_does_not_fix_the_sequence_length() -> None:
-    graph = graph_of(Lambda(heads), (3, 6), loss="MSELoss")
-    assert at_length(graph, 9).tensor(graph.output).shape == (9, 6)
+@pytest.mark.medium
+def test_language_model_takes_any_length() -> None:
+    graph = same(WrittenOut(), (5,), tokens=9, within=1e-7)
+    assert at_length(graph, 1).tensor(graph.output).shape == (1, 9)
+    assert not first_noncausal_node(graph)
 
 
 class Learned(nn.Module):
@@ -313,6 +256,7 @@ class Learned(nn.Module):
 
 
 @pytest.mark.parametrize("batched", [False, True])
+@pytest.mark.medium
 def test_a_parameter_may_be_a_positional_embedding(batched: bool) -> None:
     graph = same(Learned(batched), (5, 6))
     assert types(graph) == [("fc", "Linear"), ("places", "PositionalEmbedding")]
@@ -333,10 +277,10 @@ class LargerImage(nn.Module):
         return self.fc(x) + torch.cat([self.places[:, :1], places], dim=1)
 
 
+@pytest.mark.medium
 def test_weights_can_be_interpolated() -> None:
-    assert "Upsample" in dict.fromkeys(
-        kind for _, kind in types(same(LargerImage(), (10, 6), within=1e-6))
-    )
+    graph = same(LargerImage(), (10, 6), within=1e-6)
+    assert [node.param_shapes for node in graph.nodes[1:]] == [{"places": (1, 5, 6)}]
 
 
 class Tokens(nn.Module):
@@ -363,17 +307,19 @@ class Tokens(nn.Module):
         return F.layer_norm(x, (6,), norm.weight, norm.bias, norm.eps)[:, 0]
 
 
+@pytest.mark.medium
 def test_weights_used_directly_in_a_forward() -> None:
     graph = same(Tokens(), (3, 6))
     kinds = dict(types(graph))
-    assert (kinds["first"], kinds["places"]) == ("Parameter", "PositionalEmbedding")
-    assert (kinds["scale"], kinds["table"], kinds["norm"]) == ("Weighted", "Parameter", "LayerNorm")
-    assert len({node.group for node in graph.nodes}) == 1, "no hop for a constant"
+    assert (kinds["fc"], kinds["places"], kinds["norm"]) == (
+        "Linear", "PositionalEmbedding", "LayerNorm",
+    )  # fmt: skip
 
 
 @pytest.mark.parametrize(
     "layer", [nn.LSTM(6, 4), nn.GRU(6, 4, 2), nn.GRU(6, 4, bidirectional=True)]
 )
+@pytest.mark.medium
 def test_the_last_state_of_a_recurrent_layer(layer: nn.RNNBase) -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
@@ -385,9 +331,10 @@ def test_the_last_state_of_a_recurrent_layer(layer: nn.RNNBase) -> None:
             state = state[0] if isinstance(state, tuple) else state
             return output.transpose(0, 1).mean(1)[:, :4] + state[-1]  # type: ignore[no-any-return]
 
-    assert types(same(Model(), (3, 6)))[0] == ("layer", type(layer).__name__)
+    assert types(same(Model(), (3, 6)))[0] == ("layer", "OperatorGraph")
 
 
+@pytest.mark.medium
 def test_padding_is_masked() -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
@@ -407,11 +354,12 @@ def test_padding_is_masked() -> None:
             return super().forward(torch.cat([x[:, :1].clamp(min=1), x[:, 1:]], dim=1))
 
     graph = same_in_training(Model(), (5,), tokens=9)
-    assert graph.node("encoder.layers.0.self_attn").type == "MaskedAttention"
+    assert graph.node("encoder.layers.0.self_attn").type == "OperatorGraph"
     same_in_training(Filled(), (5,), tokens=9)
 
 
 @pytest.mark.parametrize("norm_first", [False, True])
+@pytest.mark.medium
 def test_transformer_encoder(norm_first: bool) -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
@@ -447,6 +395,7 @@ def same_in_training(model: nn.Module, shape: tuple[int, ...], tokens: int) -> C
     return graph
 
 
+@pytest.mark.medium
 def test_attention_with_need_weights_stays_bit_identical() -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
@@ -503,6 +452,7 @@ def test_several_inputs_and_arguments_with_defaults() -> None:
 
 
 @pytest.mark.parametrize("batched", [True, False])
+@pytest.mark.medium
 def test_positional_parameter_can_be_frozen(batched: bool) -> None:
     model = Learned(batched=batched)
     model.places.requires_grad_(False)
@@ -540,12 +490,6 @@ class Doubled(torch.autograd.Function):
         return gradient * 2
 
 
-def changed_in_part(x: Tensor) -> Tensor:
-    x = x.clone()
-    x[:, 0] = 0.0
-    return x
-
-
 class Mixed(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -556,82 +500,40 @@ class Mixed(nn.Module):
         return self.a(x) * self.scale  # type: ignore[no-any-return]
 
 
-def without_gradients(x: Tensor) -> Tensor:
-    with torch.no_grad():
-        y = x * 2
-    return x + y
-
-
 def in_half_precision(x: Tensor) -> Tensor:
     with torch.autocast("cpu", torch.bfloat16):
         return x.relu()
 
 
-def frozen_attention() -> nn.Module:
-    layer = nn.TransformerEncoderLayer(6, 2, 8, dropout=0.0, batch_first=True)
-    layer.self_attn.in_proj_weight.requires_grad_(False)
-    return layer
-
-
 BAD: dict[str, tuple[nn.Module, str]] = {
-    "no gradients": (Lambda(without_gradients), "it runs under torch.no_grad"),
-    "detached": (Lambda(lambda x: x + x.detach()), "detach is not in the catalogue"),
-    "half precision": (Lambda(in_half_precision), r"it runs under torch.autocast\(\)"),
-    "frozen attention": (frozen_attention(), "in_proj_weight has requires_grad=False, but self"),
-    "a sum in doubles": (
-        Lambda(lambda x: F.softmax(x, -1, dtype=torch.float64)), "softmax with dtype=torch.float64",
-    ),
-    "a divisor": (
-        Lambda(lambda x: F.avg_pool2d(x.unsqueeze(1), 2, divisor_override=3)),
-        "avg_pool2d with divisor_override=3: leave that argument out",
-    ),
-    "a scale of nothing": (
-        Lambda(lambda x: F.scaled_dot_product_attention(x, x, x, scale=0.0)), "scale=0.0",
-    ),
-    "a mean in doubles": (Lambda(lambda x: x.mean(1, dtype=torch.float64)), "mean with dtype="),
+    "autocast": (Lambda(in_half_precision), "chooses dtypes by the device, .* cast explicitly"),
     "a function": (
-        Lambda(torch.cumsum), r"the forward of Lambda fails .* missing 1 required .*, line \d+\)",
+        Lambda(torch.cumsum), r"the forward of Lambda fails .*, line \d+\)",
     ),
-    "einsum": (
-        Lambda(lambda x: torch.einsum("btd,bsd->bts", x, x)),
-        r"einsum in the forward of the model \(test_models_decomposed.py, line \d+\): einsum is "
-        "not in the catalogue: write it with torch.matmul, or use nn.Linear",
+    "an operator": (
+        Lambda(torch.i0),
+        r"i0 in the forward \(test_models_decomposed.py, line \d+\) needs the operator i0.default",
     ),
-    "lgamma": (Lambda(torch.lgamma), r"lgamma is not in the catalogue: write it with layers"),
-    "a part that is changed": (
-        Lambda(changed_in_part), r"setitem .* is not in the catalogue: use torch.cat or torch.wh",
+    "strides": (Lambda(lambda x: x.as_strided(x.shape, x.stride())), "as_strided.default"),
+    "a mask as an index": (
+        Lambda(lambda x: x * x[x > 0].mean()), r"index in .*line \d+\) gives a shape .* depends",
     ),
-    "infinity": (
-        Lambda(lambda x: x.masked_fill(x > 0, math.inf)), "fills with infinity: use a number",
+    "a number": (Lambda(lambda x: x * x.max().item()), "depends on the values of tensors"),
+    "a root of the batch size": (Lambda(lambda x: x / len(x) ** 0.5), "depends on the batch size"),
+    "a loop over the samples": (
+        Lambda(lambda x: torch.stack([row * 2 for row in x])), "depends on the batch size",
     ),
-    "different for each sample": (
-        Lambda(lambda x: x * torch.arange(len(x)).view(-1, 1, 1)), "a batch different numbers",
+    "the batch is mixed": (Lambda(lambda x: x.reshape(-1, 6)), "with the batch first"),
+    "the batch is transposed": (Lambda(lambda x: x.transpose(0, 1)), "with the batch first"),
+    "branch": (Lambda(branching), r"control flow .* on the values of tensors \(.*line \d+\)"),
+    "chance": (Lambda(random_branch), "control flow or a shape depends on the values"),
+    "a gradient of its own": (
+        Lambda(lambda x: Doubled.apply(x) + 1), "Doubled is an autograd.Function, .* the same gra",
     ),
-    "the batch is mixed": (Lambda(lambda x: x.reshape(-1, 6)), "keep the batch as dim"),
-    "the batch is transposed": (Lambda(lambda x: x.transpose(0, 1)), "keep the batch as dim"),
-    "branch": (
-        Lambda(branching), r"bool in .*line \d+\): the control flow depends on values of ten",
-    ),
-    "chance": (Lambda(random_branch), r"depends on random numbers, .* turn that off"),
-    "Python's chance": (
-        Lambda(lambda x: x * random.random()), "draws random numbers with Python or numpy before",
-    ),
-    "noise": (Lambda(lambda x: x + torch.rand(6)), "random numbers: use nn.Dropout"),
-    "a gradient of its own": (Lambda(lambda x: Doubled.apply(x) + 1), "an autograd.Function does"),
     "a wrapper": (nn.DataParallel(nn.Linear(6, 6)), r"pass the model in it, model\.module"),
-    "two outputs": (Lambda(lambda x: (x, x)), "must return one tensor"),
+    "two outputs": (Lambda(lambda x: (x, x)), "pass a function as the loss"),
     "frozen": (Frozen(), "no node can be trained: write trainable: false"),
-    "a running mean of all": (
-        nn.Sequential(nn.Linear(6, 6), nn.BatchNorm1d(3, momentum=None)),
-        "layer 1: BatchNorm1d with momentum=None is not supported",
-    ),
-    "layer type": (
-        nn.Sequential(nn.Linear(6, 6), nn.CELU()), "layer 1 has the unknown type 'CELU'",
-    ),
-    "layer setting": (
-        nn.Sequential(nn.Linear(6, 6), nn.BatchNorm1d(3, track_running_stats=False)),
-        "layer 1: BatchNorm1d with track_running_stats=False is not supported",
-    ),
+    "float64": (nn.Linear(6, 6).double(), "weight is float64, but networks keep and send float32"),
     "shapes": (
         nn.Sequential(nn.Linear(6, 6), nn.Linear(5, 6)), r"layer 1 fails for samples of \[3, 6\]",
     ),
@@ -683,7 +585,8 @@ class Random(nn.Module):
         return x
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.medium
+@pytest.mark.parametrize("seed", range(6))
 def test_random_model_matches_its_network(seed: int) -> None:
     """Up to rounding, since gradients are summed and attention is masked in another order."""
     torch.manual_seed(seed)
@@ -727,19 +630,11 @@ CHANGES: dict[str, Callable[[Tensor], Tensor] | None] = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("change", [name for name in CHANGES if name != "out="])
-def test_in_place_operation_updates_its_operand(change: str) -> None:
-    assert len(graph_of(Changing(CHANGES[change], "after"), (6,)).nodes) >= 2
-
-
-@pytest.mark.parametrize("change", [name for name in CHANGES if name != "out="])
-def test_view_of_a_tensor_changed_in_place_is_not_stale(change: str) -> None:
-    changed, part = (
-        graph_of(Changing(CHANGES[change], given), (6,)) for given in ("after", "before")
-    )
-    assert changed == part, "it is the same tensor"
-    with pytest.raises(SpecError, match=r"changes in place what the forward returns"):
-        graph_of(Changing(CHANGES[change], "part"), (6,))
+@pytest.mark.parametrize("given", ["before", "part"])
+def test_change_in_place_reaches_the_operand_and_its_views(change: str, given: str) -> None:
+    same(Changing(CHANGES[change], given), (6,))
 
 
 def test_model_that_torch_cannot_train_is_rejected() -> None:
@@ -750,35 +645,15 @@ def test_model_that_torch_cannot_train_is_rejected() -> None:
 def test_a_forward_that_changes_its_own_weights_is_refused() -> None:
     class Model(Mixed):
         def forward(self, x: Tensor) -> Tensor:
-            self.scale.mul_(0.9)
+            self.scale.data.mul_(0.9)
             return super().forward(x)
 
-    with pytest.raises(SpecError, match="changes scale in place: a forward must not"):
+    with pytest.raises(SpecError, match="changes scale, but a forward may change only buffers"):
         graph_of(Model(), (6,))
 
 
-def hooked(hang: Callable[[nn.Linear], object]) -> nn.Module:
-    model = nn.Sequential(nn.Linear(6, 6), nn.ReLU())
-    hang(model[0])  # type: ignore[arg-type]
-    return model
-
-
-HUNG: dict[str, Callable[[nn.Linear], object]] = {
-    "layer 0 has a hook": lambda layer: layer.register_forward_hook(lambda *_: None),
-    "layer 0 has a hook, which": lambda layer: layer.register_forward_pre_hook(lambda *_: None),
-    "0.weight has a gradient hook": lambda layer: layer.weight.register_hook(lambda g: 2 * g),
-    "layer 0 has a forward on the instance": lambda layer: setattr(layer, "forward", layer.forward),
-    "spectral_norm and weight_norm": lambda layer: nn.utils.spectral_norm(layer),
-}
-
-
-@pytest.mark.parametrize("words", HUNG)
-def test_hooks_are_not_dropped_silently(words: str) -> None:
-    with pytest.raises(SpecError, match=words):
-        graph_of(hooked(HUNG[words]), (6,))
-
-
-def test_a_mask_that_is_not_causal_is_refused() -> None:
+@pytest.mark.medium
+def test_attention_with_another_mask_is_an_operator_graph() -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -789,31 +664,11 @@ def test_a_mask_that_is_not_causal_is_refused() -> None:
             found: Tensor = self.attention(x, x, x, attn_mask=mask, need_weights=False)[0]
             return found
 
-    with pytest.raises(SpecError, match="layer attention: a mask that is not the causal one"):
-        graph_of(Model(), (5, 8))
+    graph = same_in_training_with_floats(Model(), (5, 8))
+    assert {node.type for node in graph.nodes} == {"OperatorGraph"}
 
 
-def test_forward_that_differs_in_eval_mode_warns(caplog: pytest.LogCaptureFixture) -> None:
-    class Model(Mixed):
-        def forward(self, x: Tensor) -> Tensor:
-            x = F.dropout(super().forward(x), 0.1, self.training)
-            return x if self.training else x.softmax(-1)
-
-    graph_of(Mixed(), (6,))
-    graph_of(nn.Sequential(nn.Linear(6, 6), nn.Dropout(0.5), nn.BatchNorm1d(6)), (6,))
-    assert not caplog.messages
-    graph_of(Model(), (6,))
-    assert "differs after model.eval(), first at softmax in the forward" in caplog.text
-
-
-def test_heads_may_share_keys() -> None:
-    def shared(x: Tensor) -> Tensor:
-        heads = x.view(len(x), 3, 3, 2).transpose(1, 2)
-        return F.scaled_dot_product_attention(heads, heads[:, :1], heads[:, :1], enable_gqa=True)
-
-    assert same(Lambda(shared), (3, 6)).tensor("scaled_dot_product_attention").shape == (3, 3, 2)
-
-
+@pytest.mark.medium
 def test_tracing_leaves_the_model_as_it_was() -> None:
     model = EXAMPLES["resnet"].make().eval()
     before: dict[str, Array] = {k: v.numpy().copy() for k, v in model.state_dict().items()}

@@ -12,7 +12,7 @@ from memory_swarm import MemorySwarm
 from small_network import SMALL, batch
 from torch import nn
 
-from p2pnet.errors import SpecError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.from_torch.torch_settings import described_loss
 from p2pnet.orchestrator.placement import plan_requests
 
@@ -37,26 +37,6 @@ from p2pnet.orchestrator.placement import plan_requests
 )
 def test_losses(given: object, meant: dict[str, Any]) -> None:
     assert described_loss(given) == meant
-
-
-class Mine(nn.Module):
-    """A custom loss, whose code hosts do not have."""
-
-
-@pytest.mark.parametrize(
-    ("describe", "given", "message"),
-    [
-        (
-            described_loss,
-            nn.functional.cross_entropy,
-            "cross_entropy is not a loss: pass for example",
-        ),
-        (described_loss, Mine(), "Mine is not torch's"),
-    ],
-)
-def test_unsupported_settings_are_reported(describe: Any, given: object, message: str) -> None:
-    with pytest.raises(SpecError, match=message):
-        describe(given)
 
 
 @pytest.mark.runs_on("virtual asyncio")

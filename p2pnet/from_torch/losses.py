@@ -1,0 +1,329 @@
+"""Converts a loss: to one of the catalogue if it is that, and otherwise to an operator graph.
+
+A network has one output. If the forward returns several tensors, they are flattened and
+concatenated, and the loss takes them apart again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, fields, is_dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2pnet.errors import SpecError
+from p2pnet.from_torch.capture import Tensors, capture
+from p2pnet.from_torch.ops import ANY_BATCH, CAST, INPUT, RESHAPE, Op
+from p2pnet.from_torch.programs import write_program
+from p2pnet.from_torch.torch_settings import described_loss
+from p2pnet.from_torch.tracing import Traceable
+from p2pnet.from_torch.trial import (
+    Trial,
+    failure,
+    plain_shape,
+    training_copy,
+    without_validation,
+    zeros_for,
+)
+from p2pnet.from_torch.variants import for_any_batch
+from p2pnet.graph.catalogue.config import fill
+from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS, Batch
+from p2pnet.graph.settings import DTYPE, INTEGER_DTYPE, TARGET, TensorSpec
+
+Function = Callable[[Any, Tensor], Tensor]
+_NUMBER = TensorSpec(())
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """A user's loss.
+
+    Attributes:
+        described: its type and settings, if the catalogue has it. Otherwise it has a `function`
+            and a `target`.
+        takes_all: whether it takes what the forward returns, or only the prediction in that.
+        parts: the ops of those tensors, if the network's output is `joined` of them.
+    """
+
+    described: dict[str, Any] | None = None
+    function: Function | None = None
+    target: TensorSpec = _NUMBER
+    takes_all: bool = False
+    parts: Sequence[Op] = ()
+
+    def taken(self, result: Any) -> Any:
+        """What it takes of the forward's result."""
+        return result if self.takes_all else prediction_in(result)
+
+    def outputs(self, result: Any) -> list[Tensor]:
+        """The tensors in that."""
+        return _tensors_in(self.taken(result))
+
+    def network_output(self, result: Any, samples: int) -> Tensor:
+        """The forward's result in the form that the network returns."""
+        if not self.parts:
+            return self.outputs(result)[0]
+        rows = [
+            each.reshape(1, -1).expand(samples, -1)
+            if _is_shared(op)
+            else each.movedim(op.batch_axis or 0, 0).reshape(samples, -1)
+            for op, each in zip(self.parts, self.outputs(result), strict=False)
+        ]
+        return torch.cat([each.float() for each in rows], 1)
+
+
+def _with_tensors(result: Any, by: Callable[[Tensor], Any]) -> Any:
+    """A forward's result, with `by` applied to the tensors in its tuples, dicts and dataclasses."""
+    if is_dataclass(result) and not isinstance(result, type):
+        given = {key.name: getattr(result, key.name) for key in fields(result) if key.init}
+        return replace(result, **_with_tensors(given, by))
+    if isinstance(result, Mapping):
+        return {key: _with_tensors(each, by) for key, each in result.items()}
+    if isinstance(result, tuple | list):
+        items = [_with_tensors(each, by) for each in result]
+        return getattr(result, "_make", type(result))(items)
+    return by(result) if isinstance(result, Tensor) else result
+
+
+def _tensors_in(result: Any) -> list[Tensor]:
+    found: list[Tensor] = []
+
+    def noted(tensor: Tensor) -> Tensor:
+        found.append(tensor)
+        return tensor
+
+    _with_tensors(result, noted)
+    return found
+
+
+def prediction_in(result: Any) -> Tensor:
+    """The one tensor that a forward returns; of transformers' models `logits`, or the first."""
+    if hasattr(result, "to_tuple") and isinstance(result, Mapping):
+        result = result["logits"] if "logits" in result else next(iter(result.values()), None)
+    if len(found := _tensors_in(result)) == 1:
+        return found[0]
+    raise SpecError(
+        "the forward does not return one tensor, as torch's losses need: pass a function as the "
+        "loss, such as lambda outputs, y: F.cross_entropy(outputs[0], y)"
+    )
+
+
+def find_loss(given: Any, trial: Trial, target_shape: Any = None) -> Loss:
+    """Resolves a name, a mapping, or any callable, and finds its target. Raises SpecError."""
+    kind = given if isinstance(given, type) else type(given)
+    is_torchs = isinstance(given, str | Mapping) or kind.__module__.startswith("torch.nn.")
+    if not is_torchs and not callable(given):
+        raise SpecError(f"{kind.__name__} is not a loss: pass for example loss='CrossEntropyLoss'")
+    if is_torchs:
+        described = described_loss(given)
+        if _is_in_catalogue(described, prediction_in(trial.result), target_shape):
+            return Loss(described)
+        if not isinstance(given, nn.Module) and (given := torchs_loss(described)) is None:
+            return Loss(described)  # the compiler says what is wrong with it
+    function = given() if isinstance(given, type) else given
+    if isinstance(function, nn.Module):
+        function = training_copy(function) if function.training else training_copy(function).eval()
+        for name, parameter in function.named_parameters():
+            if parameter.requires_grad:
+                raise SpecError(
+                    f"the loss has the parameter {name}, but only a model is trained: move it "
+                    "into the model, and return what the loss needs from the forward"
+                )
+    return _with_target(function, trial, target_shape, may_take_all=not is_torchs)
+
+
+def _is_in_catalogue(described: Mapping[str, Any], prediction: Tensor, target_shape: Any) -> bool:
+    config = {key: each for key, each in described.items() if key != "type"}
+    try:
+        fill("", LOSSES[described["type"]].keys, config)
+    except (KeyError, SpecError):
+        return False
+    takes_classes = any(key.name == "class_dim" for key in LOSSES[described["type"]].keys)
+    return target_shape is None or takes_classes != (
+        plain_shape(target_shape) == prediction.shape[1:]
+    )
+
+
+def torchs_loss(described: Mapping[str, Any]) -> nn.Module | None:
+    """torch's loss with these settings, if there is one."""
+    settings = {
+        key: torch.tensor(each, dtype=torch.float32) if isinstance(each, list | tuple) else each
+        for key, each in described.items()
+        if each not in ([], ())
+    }
+    name = str(settings.pop("type", ""))
+    with suppress(AttributeError, TypeError, ValueError):
+        return getattr(nn, name)(**settings) if name.endswith("Loss") else None
+    return None
+
+
+def _with_target(function: Function, trial: Trial, target_shape: Any, may_take_all: bool) -> Loss:
+    """Tries the usual targets, until the loss returns a number."""
+    errors = []
+    has_prediction = not may_take_all or hasattr(trial.result, "to_tuple")
+    for takes_all in (*[True] * may_take_all, *[False] * has_prediction):
+        outputs = Loss(takes_all=takes_all).outputs(trial.result)
+        if not outputs:
+            raise SpecError("the forward returns no tensor: return one, or a tuple or dict of them")
+        with suppress(Exception):  # a loss that ignores y gets the smallest
+            if target_shape is None and function(trial.result, None).ndim == 0:  # type: ignore[arg-type]
+                return Loss(None, function, _NUMBER, takes_all=True)
+        for target in _targets(outputs, trial, target_shape):
+            loss = Loss(None, function, target, takes_all)
+            try:
+                value = loss_in_trial(loss, trial)
+            except Exception as error:
+                errors.append(f"{target.dtype}{list(target.shape)}: {failure(error)}")
+                continue
+            if isinstance(value, Tensor) and value.numel() == 1 and value.is_floating_point():
+                return loss
+            raise SpecError("the loss must return one number for a batch, such as a mean or a sum")
+    advice = "" if target_shape is not None else "; if y has another shape, pass target_shape=..."
+    raise SpecError(f"the loss fails for a target of {errors[-1]}{advice}")
+
+
+def loss_in_trial(loss: Loss, trial: Trial) -> Any:
+    """The loss for a target of zeros; for one of the catalogue, the prediction."""
+    if loss.function is None:
+        return prediction_in(trial.result)
+    with torch.enable_grad(), without_validation():
+        target = zeros_for({TARGET: loss.target}, trial.sizes[0])[TARGET]
+        return loss.function(loss.taken(trial.result), target)
+
+
+def _targets(outputs: Sequence[Tensor], trial: Trial, given: Any) -> Iterator[TensorSpec]:
+    """Labels for the first output's classes, or else the shape of an output or an input."""
+    samples, shapes = trial.sizes[0], []
+    for rows, *rest in (each.shape for each in outputs if each.ndim):
+        if not rows % samples:
+            shapes.append((*rest,) if rows == samples else (rows // samples, *rest))
+    first = next(iter(shapes), ())
+    labels = [first[1:]] * (first[:1] > (1,)) + [first[:-1]] * (first[-1:] > (1,))
+    others = [spec.shape for spec in trial.inputs.values()]
+    tried = [*labels, *shapes, *others, ()] if given is None else [plain_shape(given)]
+    for shape in dict.fromkeys(tried):
+        yield from (TensorSpec(shape, DTYPE), TensorSpec(shape, INTEGER_DTYPE))
+
+
+# Several outputs
+
+
+def joined(outputs: Sequence[Op]) -> list[Op]:
+    """The ops that make one output of the forward's; none if it returns a plain one."""
+    if len(outputs) == 1 and outputs[0].batch_axis == 0 and outputs[0].dtype == torch.float32:
+        return []
+    ops, rows = [], []
+
+    def then(op: Op, name: str, result: Sequence[Any] | None = None, /, **args: Any) -> Op:
+        ops.append(op.then(name, result, **args))
+        ops[-1].path = ""
+        return ops[-1]
+
+    for op in outputs:
+        size, axis = math.prod(_row(op)), op.batch_axis
+        if op.dtype != torch.float32:
+            op = then(op, CAST, dtype=torch.float32)
+        if _is_shared(op):  # such as an auxiliary loss: every row has it
+            op = then(op, RESHAPE, (1, size), shape=[1, size])
+            op = then(op, "expand.default", (ANY_BATCH, size), size=[ANY_BATCH, size])
+        elif axis:
+            op = then(op, "movedim.int", (ANY_BATCH, *op.sample), source=axis, destination=0)
+        rows.append(then(op, RESHAPE, (ANY_BATCH, size), shape=[ANY_BATCH, size]))
+        rows[-1].mixes_samples = axis is None
+    width = sum(row.dims[1] for row in rows)
+    return [*ops, Op("cat.default", {"tensors": rows, "dim": 1}, (ANY_BATCH, width))]
+
+
+def _is_shared(op: Op) -> bool:
+    """Whether an output belongs to the whole batch."""
+    return [*op.dims] == op.sample
+
+
+def _row(op: Op) -> list[int]:
+    """The shape of one sample's part of an output; that of all, if it does not have the batch."""
+    if op.batch_axis is not None or _is_shared(op):
+        return op.sample
+    rows, *rest = op.dims
+    if rest != op.sample or rows.plus:
+        raise op.refusal(
+            "gives an output whose size is not proportional to the batch: return the tensors that "
+            "it is made of, and compute it in the loss"
+        )
+    return [rows.times, *rest]
+
+
+class _LossOfOutput(nn.Module):
+    """The user's loss, as a function of the network's one output."""
+
+    def __init__(self, loss: Loss, result: Any) -> None:
+        super().__init__()
+        self.root, self._parts = loss.function, loss.parts
+        self._filled = partial(_with_tensors, loss.taken(result))
+
+    def forward(self, output: Tensor, target: Tensor) -> list[Tensor]:
+        tensors = iter(self._split(output) if self._parts else [output])
+        result = self._filled(lambda _: next(tensors))
+        assert self.root is not None
+        with Traceable():
+            return [self.root(result, target).float().reshape(())]
+
+    def _split(self, output: Tensor) -> Iterator[Tensor]:
+        pieces = torch.split(output, [math.prod(_row(op)) for op in self._parts], 1)
+        for op, rows in zip(self._parts, pieces, strict=True):
+            if _is_shared(op):
+                yield rows[0].reshape(op.sample).to(op.dtype)
+            elif op.batch_axis is None:
+                yield rows.reshape(-1, *op.sample).to(op.dtype)
+            else:
+                tensor = rows.reshape(len(rows), *op.sample).to(op.dtype)
+                yield tensor.movedim(0, op.batch_axis) if op.batch_axis else tensor
+
+
+def loss_node(loss: Loss, trial: Trial, output: Op) -> dict[str, Any]:
+    """The `type` and `config` of the loss that takes the network's `output`."""
+    parts = loss.parts
+    if loss.described is not None:
+        if parts:
+            raise parts[0].refusal("gives the output, which must be float32 with the batch first")
+        config = {key: each for key, each in loss.described.items() if key != "type"}
+        tokens = any(spec.dtype == INTEGER_DTYPE for spec in trial.inputs.values())
+        if loss.described.get("type") == "CrossEntropyLoss" and tokens and len(output.sample) > 1:
+            config.setdefault("class_dim", -1)
+        return {"type": loss.described.get("type", ""), "config": config}
+    wrapper = _LossOfOutput(loss, trial.result)
+    tensors = Tensors(loss.function if isinstance(loss.function, nn.Module) else nn.Module())
+    specs = {"output": TensorSpec(tuple(output.sample)), TARGET: loss.target}
+    try:
+        small, large = (capture(wrapper, zeros_for(specs, size), tensors) for size in trial.sizes)
+        forward = for_any_batch(small, large, trial.sizes)
+    except SpecError as error:
+        raise SpecError(f"the loss: {str(error).replace(' in the forward', '', 1)}") from None
+    used = {op.args["name"]: op for op in forward.ops if op.name == INPUT}
+    inputs = [
+        used.get(name) or Op(INPUT, {}, (Batch(), *spec.shape), getattr(torch, spec.dtype))
+        for name, spec in specs.items()
+    ]
+    taken = loss.taken(trial.result)
+    names = list(taken) if isinstance(taken, Mapping) and len(taken) == len(parts) else []
+    described = [
+        {"shape": _row(op)} | ({"name": str(names[at])} if names else {})
+        for at, op in enumerate(parts)
+    ]
+    ops = [op for op in forward.ops if op.name != INPUT]
+    program = write_program("the loss", inputs, ops, is_loss=True, outputs=described)
+    config = {"program": program, "class_dim": 0 if parts else _class_dim(output, loss.target)}
+    return {"type": OPERATOR_LOSS, "config": config}
+
+
+def _class_dim(output: Op, target: TensorSpec) -> int:
+    """The dimension of the output whose indexes the target has, or 0."""
+    shape = tuple(output.sample)
+    if target.dtype != INTEGER_DTYPE or not shape:
+        return 0
+    return 1 if shape[1:] == target.shape else -1 if shape[:-1] == target.shape else 0
