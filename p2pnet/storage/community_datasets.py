@@ -4,7 +4,7 @@ A dataset is uploaded to one trusted node, which admits it by the rules of `cont
 nodes regularly compare what they hold (anti-entropy), and fetch the datasets and tombstones that
 they lack. A node that is no longer trusted hands its datasets over, and then deletes them.
 
-A withdrawal is a tombstone that no mix, proposal or job prevents; see `withdrawal_table`.
+`community_withdrawals` deletes what is withdrawn.
 """
 
 from __future__ import annotations
@@ -12,10 +12,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterable, Sequence
-from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
@@ -39,7 +37,6 @@ from p2pnet.hops.refusals import (
     NO_ACCESS,
     NO_MEMORY,
     NOT_GRANTED,
-    STATE_LOST,
     refused_as,
 )
 from p2pnet.net.rpc.methods import Caller
@@ -50,14 +47,12 @@ from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop, sign_d
 from p2pnet.records.excerpts import original_of
 from p2pnet.records.manifest import TRUSTED_MAX
 from p2pnet.records.policy import Policy
-from p2pnet.records.record_lines import check_remainder
 from p2pnet.records.seats import BANNED_TEXT
-from p2pnet.records.withdrawals import is_training_data
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.community_withdrawals import CommunityWithdrawals, StoredDatasets
 from p2pnet.storage.dataset_service import KEEP_TIMEOUT_S, SHARD_FILE_BYTES_MAX, DatasetService
 from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for, why_not_withdrawn
-from p2pnet.storage.withdrawn_jobs import end_jobs
 from p2pnet.v1 import common_pb2, data_pb2, vnode_pb2
 from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
 from p2pnet.v1.records_pb2 import DatasetDrop
@@ -106,8 +101,11 @@ class CommunityDatasets(DatasetService):
         self._file, self._saving = file, asyncio.Lock()
         saved = _load(file)
         self._statuses = {status.dataset_id: status for status in saved.statuses}
-        self._withdrawals = WithdrawalTable(saved.withdrawals)
-        self._swept: tuple[object, ...] = ()  # the withdrawals and datasets that were last compared
+        self._table = WithdrawalTable(saved.withdrawals)
+        stored = StoredDatasets(
+            self._kept, self._statuses, self._holds, self._status_of, self._delete, self._save
+        )
+        self._withdrawals = CommunityWithdrawals(swarm, blobs, stored, self._table)
         self._saved = self._sealed()
         self._uploads: dict[str, _Upload] = {}
         self._copying: dict[str, asyncio.Task[None]] = {}
@@ -119,7 +117,7 @@ class CommunityDatasets(DatasetService):
         policy = self._swarm.policy()
         if policy.serves_strangers:
             return policy
-        return replace(policy, replaced=self._withdrawals.replaced)
+        return replace(policy, replaced=self._table.replaced)
 
     # Admission
 
@@ -144,7 +142,7 @@ class CommunityDatasets(DatasetService):
             raise RefusedError("this dataset was deleted", code=CLOSED)
         records = dataset.about.records
         is_new_excerpt = is_upload and not records.remainder_of
-        if self._withdrawals.cause_of(dataset, status) or (
+        if self._table.cause_of(dataset, status) or (
             is_new_excerpt and records.excerpt_of.dataset_id in community.replaced
         ):
             raise RefusedError("it has data that was withdrawn: start again", code=CLOSED)
@@ -285,7 +283,7 @@ class CommunityDatasets(DatasetService):
                 if not any(peer in community.trusted for peer in caller.peer_ids):
                     reply.statuses[-1].ip_group = ""  # a contributor's address is private
         reply.dropped.extend(self._dropped[name] for name in known if name in self._dropped)
-        table = self._withdrawals
+        table = self._table
         reply.last_withdrawal_ms = table.last_ms
         if not request.with_withdrawals:
             reply.withdrawals.extend(filter(None, map(table.get, known)))
@@ -349,15 +347,18 @@ class CommunityDatasets(DatasetService):
         if request.copy_from:
             if not _is_governor(community := self._as_trusted(), caller):
                 raise RefusedError("only a governor moves a community", code=NOT_GRANTED)
-            asked = self._with_withdrawals(name=community.community_id)
+            asked = self._withdrawals.list_request(name=community.community_id)
             with refused_as(BUSY, RemoteError):
                 reply = await self._swarm.call(request.copy_from, asked, timeout_s=SYNC_TIMEOUT_S)
             return data_pb2.DropDatasetReply(
-                stopped=await self._record(community, reply.withdrawals)
+                stopped=await self._withdrawals.record(community, reply.withdrawals)
             )
         _, signer = open_drop(request.drop)
         if (drop := DatasetDrop.FromString(request.drop.payload)).is_withdrawal:
-            return data_pb2.DropDatasetReply(stopped=await self._withdraw(drop, peer_id_of(signer)))
+            with refused_as(NO_MEMORY, ResourceError, "on a trusted node"):
+                community = self._as_trusted()
+                stopped = await self._withdrawals.withdraw(community, drop, peer_id_of(signer))
+            return data_pb2.DropDatasetReply(stopped=stopped)
         return await super()._drop(request, caller)
 
     async def _give_up(self, drop: common_pb2.Signed) -> None:
@@ -404,74 +405,6 @@ class CommunityDatasets(DatasetService):
         status = self._statuses.get(source.dataset_id, DatasetStatus())
         return has_source(copy.about, source, by_name=status.by_governor or status.was_listed)
 
-    # Withdrawals
-
-    async def _withdraw(self, drop: DatasetDrop, signer: str) -> list[str]:
-        """Returns as `_record`. Raises RefusedError."""
-        community, name = self._as_trusted(), drop.dataset_id
-        dataset, entry = self._kept.get(name), deepcopy(self._withdrawals.get(name))
-        if entry is not None and entry.withdrawn_at_ms:
-            if drop.remainder not in ("", entry.remainder):
-                raise RefusedError("it has changed in the meantime: try again", code=BUSY)
-        elif dataset is not None and (status := self._status_of(community, dataset)) is not None:
-            if not is_training_data(dataset, status):
-                raise RefusedError("it is no training data", code=NOT_GRANTED)
-            entry = entry_for(dataset, status)
-        if entry is None:
-            raise RefusedError("this trusted node does not have it", code=STATE_LOST)
-        if why := why_not_withdrawn(community, entry, signer):
-            raise RefusedError(why, code=NOT_GRANTED)
-        if drop.remainder != entry.remainder and drop.remainder:
-            entry.release = community.release_id
-            if why := self._withdrawals.why_no_remainder(entry):
-                raise RefusedError(why, code=NOT_GRANTED)
-            await self._adopt_remainder(name, drop.remainder, signer)
-        entry.withdrawn_at_ms, entry.release = wall_ms(), community.release_id
-        entry.remainder = drop.remainder
-        return await self._record(community, [entry])
-
-    async def _adopt_remainder(self, name: str, remainder: str, signer: str) -> None:
-        """Raises RefusedError unless it is the signer's, and has only that dataset's records."""
-        if not (self._holds(name) and self._holds(remainder) and remainder in self._statuses):
-            raise RefusedError("this trusted node lacks the remainder", code=STATE_LOST)
-        whole, part = self._kept[name].about, self._kept[remainder].about
-        statuses, get = (
-            (self._statuses[remainder], self._statuses[name]),
-            self._blobs.local.store.get,
-        )
-        if part.records.remainder_of != name or peer_id_of(part.owner) != signer:
-            raise RefusedError("the remainder was made for another withdrawal", code=NOT_GRANTED)
-        part_shards, whole_shards = (
-            map(get, map(bytes.hex, each.shards)) for each in (part, whole)
-        )
-        try:
-            await asyncio.to_thread(check_remainder, part, part_shards, whole, whole_shards)
-        except (ValueError, NotFoundError, ResourceError) as error:
-            raise RefusedError(f"the remainder is invalid: {error}", code=NOT_GRANTED) from None
-        contributions.inherit(*statuses)
-
-    async def _record(self, community: Community, entries: Iterable[Withdrawal]) -> list[str]:
-        """Deletes what they withdraw. Returns the names of the networks whose jobs end by that.
-
-        The entries are saved first, so that an interrupted deletion goes on after a restart.
-        """
-        table = self._withdrawals
-        table.merge(community, entries)
-        if (state := (table.digest, *self._kept)) != self._swept:
-            rows = ((each, self._status_of(community, each)) for each in self._kept.values())
-            doomed = table.spread(community, [(each, status) for each, status in rows if status])
-            await self._save()
-            for dataset in doomed:
-                await self._delete(dataset)
-            self._swept = state
-        return await end_jobs(self._swarm, self._blobs.networks.logs().values(), table.replaced)
-
-    def _with_withdrawals(self, **fields: Any) -> data_pb2.ListDatasetsRequest:
-        digest = self._withdrawals.digest
-        return data_pb2.ListDatasetsRequest(
-            with_withdrawals=True, withdrawals_digest=digest, **fields
-        )
-
     # Storage
 
     def _status_of(self, community: Community, dataset: OpenDataset) -> DatasetStatus | None:
@@ -481,7 +414,7 @@ class CommunityDatasets(DatasetService):
             self._statuses[name] = contributions.new_status(community, dataset, "", now_ms)
         if (status := self._statuses.get(name)) is not None:
             contributions.review(community, status, dataset, now_ms)
-            self._withdrawals.attribute(dataset, status)
+            self._table.attribute(dataset, status)
             original = self._statuses.get(original_of(dataset, self._statuses).dataset_id, status)
             original.was_listed |= status.was_listed  # or it looks new when its excerpt is gone
         return status
@@ -536,7 +469,7 @@ class CommunityDatasets(DatasetService):
             entry = entry_for(dataset, status)
             entry.was_deleted = True
             if self._swarm.keypair.peer_id in community.trusted:
-                self._withdrawals.merge(community, [entry])
+                self._table.merge(community, [entry])
         await super()._delete(dataset)
         if dataset.dataset_id in self._statuses:
             await self._forget(dataset.dataset_id)
@@ -561,13 +494,13 @@ class CommunityDatasets(DatasetService):
             self._announced[name] = None
             await super()._announce(dataset)
 
-    def _sealed(self) -> bytes:
-        statuses, withdrawals = self._statuses.values(), self._withdrawals
+    def _sealed(self, new: Sequence[Withdrawal] = ()) -> bytes:
+        statuses, withdrawals = self._statuses.values(), [*self._table, *new]
         return _FORMAT.seal(data_pb2.DatasetStatuses(statuses=statuses, withdrawals=withdrawals))
 
-    async def _save(self) -> None:
+    async def _save(self, new: Sequence[Withdrawal] = ()) -> None:
         async with self._saving:
-            if self._file is not None and (data := self._sealed()) != self._saved:
+            if self._file is not None and (data := self._sealed(new)) != self._saved:
                 await asyncio.to_thread(write_whole, self._file, data)
                 self._saved = data
 
@@ -623,10 +556,10 @@ class CommunityDatasets(DatasetService):
         self, community: Community, known: Sequence[str]
     ) -> tuple[Community, dict[str, data_pb2.ListDatasetsReply]]:
         """Like `_ask_trusted`, but applies their withdrawals, also to the community's mix."""
-        replies = await self._ask_trusted(community, self._with_withdrawals(known=known))
+        replies = await self._ask_trusted(community, self._withdrawals.list_request(known=known))
         theirs = (each for reply in replies.values() for each in reply.withdrawals)
-        await self._record(community, theirs)
-        return replace(community, replaced=self._withdrawals.replaced), replies
+        await self._withdrawals.record(community, theirs)
+        return replace(community, replaced=self._table.replaced), replies
 
     async def _synchronize(self, community: Community) -> None:
         """Applies the other trusted nodes' tombstones, and copies the datasets that this lacks."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import shutil
 from copy import deepcopy
 from pathlib import Path
@@ -276,3 +277,20 @@ async def test_the_table_is_bounded_but_keeps_the_mix(
         assert len(await withdrawals(club.ann.session)) == 6
         assert await trained(club) == ["cs"]
         assert len(await club.ann.datasets()) == 1
+
+
+async def test_a_full_disk_is_named_and_the_withdrawal_can_be_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with community(tmp_path) as club:
+        name = await contribute(club.eve, SECRET)
+        await club.propose(add_data=name)
+        with monkeypatch.context() as disk:
+            disk.setattr("p2pnet.platforms.files.sync_file", full)
+            with pytest.raises(P2PNetError, match=r"not withdrawn yet .*No space left"):
+                await club.eve.withdraw_data(name)
+        await club.eve.withdraw_data(name)
+        assert not disks_with_secret(tmp_path)
