@@ -270,8 +270,11 @@ class CommunityDatasets(DatasetService):
         community = self._policy()
         if community.serves_strangers:
             return await super()._list(request, caller)
-        if request.rejected_of:
-            return data_pb2.ListDatasetsReply(dropped=self._rejections(request.rejected_of))
+        if author := request.rejected_of:
+            withdrawn = self._table.by_governors(peer_id_of(author))[-REJECTIONS_MAX:]
+            return data_pb2.ListDatasetsReply(
+                dropped=self._rejections(author), withdrawals=withdrawn
+            )
         reply, known = data_pb2.ListDatasetsReply(), dict.fromkeys(request.known)
         for name, dataset in self._kept.items():
             if not self._holds(name) or (request.name and not dataset.is_named(request.name)):

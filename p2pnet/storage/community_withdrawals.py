@@ -77,6 +77,7 @@ class CommunityWithdrawals:
             await self._adopt_remainder(name, drop.remainder, signer)
         entry.withdrawn_at_ms, entry.release = wall_ms(), community.release_id
         entry.remainder = drop.remainder
+        entry.governor = "" if signer == entry.author else signer
         if name not in self.table.replaced:
             await stored.save([entry])  # if this fails, nothing is half withdrawn
         return await self.record(community, [entry])

@@ -68,6 +68,12 @@ class WithdrawalTable:
         """A dataset's entry."""
         return self._entries.get(dataset_id)
 
+    def by_governors(self, author: str) -> list[Withdrawal]:
+        """What governors have withdrawn of an author, oldest first: each contribution once."""
+        own = [each for each in self if each.governor and each.author == author]
+        originals = {each.dataset_id for each in own if each.original == each.dataset_id}
+        return [it for it in own if it.dataset_id in originals or it.original not in originals]
+
     def _index(self) -> None:
         self._entries = {each.dataset_id: each for each in sorted(self, key=_age)}
         self.replaced = replacements(self)

@@ -16,6 +16,7 @@ from small_network import SMALL
 
 from p2pnet import AsyncClient
 from p2pnet.client import datasets
+from p2pnet.client.rejections import rejections
 from p2pnet.client.withdrawals import withdrawals
 from p2pnet.community.dataset_withdrawal import report_lines
 from p2pnet.dashboard.community_poller import waiting_datasets
@@ -294,3 +295,15 @@ async def test_a_full_disk_is_named_and_the_withdrawal_can_be_repeated(
                 await club.eve.withdraw_data(name)
         await club.eve.withdraw_data(name)
         assert not disks_with_secret(tmp_path)
+
+
+async def test_an_author_is_told_only_of_what_a_governor_has_withdrawn(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        eves, bobs = await contribute(club.eve, A, B), await contribute(club.bob, A)
+        await club.propose(add_data=[f"{eves}#without=1", bobs])
+        await club.bob.withdraw_data(bobs)
+        await club.ann.withdraw_data(eves, author=club.eve.owner().peer_id)
+        assert await rejections(club.bob.session, club.bob.owner()) == []
+        (row,) = await rejections(club.eve.session, club.eve.owner())
+        assert (row["dataset_id"], row["state"]) == (eves, "withdrawn")
+        assert f"withdrew your contribution {row['name']}" in row["text"]

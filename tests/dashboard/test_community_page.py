@@ -360,6 +360,14 @@ def test_only_a_fault_is_red(page: browsers.Page, state: str, style: str) -> Non
     browsers.expect(page.locator("#networks .detail")).to_have_class(style)
 
 
+def test_a_layer_shows_the_end_of_its_name_and_its_whole_second_line(page: browsers.Page) -> None:
+    show(page, community("plain"))
+    page.get_by_role("link", name="Swarm").click()
+    layer = page.locator(".vnodes button").first
+    browsers.expect(layer.locator("span").first).to_have_css("direction", "rtl")
+    assert layer.evaluate("it => it.scrollHeight == it.clientHeight")
+
+
 def test_a_language_model_is_offered_for_chat(page: browsers.Page) -> None:
     view = community("plain")
     view[f"network/{NET}"]["is_language_model"] = True

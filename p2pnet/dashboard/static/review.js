@@ -79,8 +79,8 @@ export function drawData() {
   const {mix} = view.community, isLoaded = part("community", "data");
   refreshOnChange(mix, !!owner);
   const listed = unaccepted().filter(row => !row.is_removed || isGovernor() || row.author == owner?.key);
-  setRows($("waiting"), [...listed.map(row => rowOf(row.id, row)), ...rejections.map(({dataset_id, name, text}) =>
-    ({key: dataset_id, name, badges: ["rejected"], details: [text], buttons: []}))]);
+  setRows($("waiting"), [...listed.map(row => rowOf(row.id, row)), ...rejections.map(({dataset_id, name, state, text}) =>
+    ({key: dataset_id, name, badges: [state], details: [text], buttons: []}))]);
   setText($("waiting-note"), problem || (!contributions ? "Asking peers…" : waiting().length ? "" : "Nothing is waiting."));
   setRows($("data"), (isLoaded ? mix : []).map(([id, weight]) => rowOf(id, datasetOf(id), weight, [
     isGovernor() && {label: "Remove", onclick: () => openAction("remove", datasetOf(id) ? offerText(datasetOf(id)) : id, {dataset: id})},
