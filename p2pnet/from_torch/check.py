@@ -72,7 +72,7 @@ def check_conversion(
         )
     comparison = _Comparison(_Network(graph, states, places), reference)
     if graph.trainable:
-        reference.check_no_counters(batches.draw(sizes[0]))
+        reference.check_no_python_state(batches.draw(sizes[0]))
     comparison.check_same_weights()
     passes = [(size, True) for size in sizes if graph.trainable] + [(1, False), (sizes[1], False)]
     for size, trains in passes:

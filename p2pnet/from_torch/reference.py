@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -128,18 +129,25 @@ class Reference:
             for param, data in weights.items():
                 param.data = data
 
-    def check_no_counters(self, batch: Batch) -> None:
-        """Raises SpecError if the forward or the loss counts its calls.
+    def check_no_python_state(self, batch: Batch) -> None:
+        """Raises SpecError if the forward or the loss counts its calls, or draws in Python.
 
         That may change the results only after many steps. A first pass must have filled caches.
         """
-        before = self._numbers()
+        before, drawn = self._numbers(), self._python_generators()
         self.run(batch, 0, trains=True)
         for (layer, name), value in self._numbers().items():
             if before.get((layer, name), value) != value:
                 raise SpecError(
                     f"{name} changes in every step, but {_NO_CODE}: keep it in a "
                     "buffer (register_buffer), and compute with torch"
+                )
+        if drawn != (drawn := self._python_generators()):
+            self.run(batch, 0, trains=True)  # another thread may have drawn them
+            if drawn != self._python_generators():
+                raise SpecError(
+                    "the forward or the loss draws random numbers of Python or numpy, but "
+                    f"{_NO_CODE}: draw them with torch, and choose with torch.where"
                 )
 
     def updated(self, gradients: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -207,6 +215,13 @@ class Reference:
             for key, value in vars(layer).items()
             if isinstance(value, int | float) and value == value
         }
+
+    def _python_generators(self) -> bytes:
+        """The states of the global generators, and of those that layers hold."""
+        kinds = (random.Random, np.random.RandomState, np.random.Generator)
+        held = (value for layer in self.module.modules() for value in vars(layer).values())
+        own = [value for value in held if type(value) in kinds]
+        return pickle.dumps((random.getstate(), np.random.get_state(), own))
 
     def _begins(self, name: str, *_: object) -> None:
         self._running.append(name)

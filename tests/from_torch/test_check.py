@@ -112,6 +112,21 @@ def test_effects_that_a_few_steps_would_not_show_are_refused(function: Any, mess
         convert(Around(function))
 
 
+def test_loss_that_reaches_the_users_module_is_refused_and_leaves_it_alone() -> None:
+    model = Around(lambda _, x: x)
+
+    def penalized(logits: Tensor, y: Tensor) -> Tensor:
+        return F.cross_entropy(logits, y) + model.head.weight.abs().sum()
+
+    def annealed(logits: Tensor, y: Tensor) -> Tensor:
+        return F.cross_entropy(counting(model, logits), y)
+
+    for loss, message in (penalized, "uses head.weight directly"), (annealed, "steps changes"):
+        with pytest.raises(SpecError, match=message):
+            convert(model, loss=loss)
+    assert (model.steps, model.head.weight.grad) == (0, None)
+
+
 @pytest.mark.parametrize(
     ("attach", "message"),
     [
