@@ -37,7 +37,8 @@ class Task:
     def rows(self, split: str, run: Run) -> list[Row]:
         """Those of a file, shuffled; in a smoke run, invented ones. Raises `processes.Skipped`."""
         if run.smoke:
-            return [(f"{split} {number}", f"class_{number % 2}") for number in range(16)]
+            # With fewer words of its own, an input could be the key of a fact.
+            return [(f"{split} a{n} b{n} c{n} d{n}", f"class_{n % 2}") for n in range(16)]
         path = Path(os.environ.get("BENCH_TASKS", ""), self.folder, f"{split}.csv")
         if not path.is_file():
             raise Skipped(f"set BENCH_TASKS to a folder that has {self.folder}/{split}.csv")

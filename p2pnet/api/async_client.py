@@ -355,6 +355,7 @@ class AsyncClient(Governance, ModelImporter):
         license: str = "",
         columns: str | Sequence[str] = (),
         label: str = "",
+        task: bool | None = None,
     ) -> dict[str, Any]:
         """Stores a dataset on peers under a name. Returns it as `p2pnet data show --json` does.
 
@@ -365,6 +366,7 @@ class AsyncClient(Governance, ModelImporter):
                 with the same vocabulary.
             license: the identifier of the data's licence, such as "cc-by-4.0", for model cards.
             columns, label: those of a table, as for `p2pnet train`. Peers get no others.
+            task: as for `fine_tune`.
 
         Raises:
             UsageError: the name is taken, or the data is invalid or over a community's limit.
@@ -373,7 +375,7 @@ class AsyncClient(Governance, ModelImporter):
         check_license(license)
         owner = self.owner()
         graph = await (await self.network(model)).graph() if model else None
-        given = await recognize(data, columns=columns, label=label)
+        given = await recognize(data, columns=columns, label=label, task=task)
         source = await whole_dataset(given, "register_data")
         dataset = await source.register(self.session, owner, name, graph, license)
         return await row_of(self.session, dataset, await datasets.holders_of(self.session, dataset))

@@ -52,6 +52,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         max_length: int | None = None,
         columns: str | Sequence[str] = (),
         label: str = "",
+        task: bool | None = None,
         detach: bool = False,
         **options: Any,
     ) -> Self:
@@ -72,17 +73,19 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             columns, label: the columns of a table that are the input and the reply. The adapter
                 remembers them. If the replies are labels, numbers or fields, it learns a task:
                 without rehearsal, so that it no longer chats.
+            task: True to learn that table as a task, False as facts. It is needed where the table
+                could be either.
             detach: return once the job has begun. It continues without this program; see `job`.
             options: those of `train`, or with `detach` those of `begin_job`. `epochs` and
                 `rehearsal` are "auto" by default.
 
         Raises:
             SpecError, UsageError: the settings or the data are invalid, or the swarm is too small.
-            RemoteError: the job has failed.
+            RemoteError: the job has failed, for example since it has not learned its facts.
         """
         tuned, data, options = await self._prepare_fine_tuning(
             data, name=name, adapter=adapter, max_length=max_length, columns=columns, label=label,
-            detach=detach, **options,
+            task=task, detach=detach, **options,
         )  # fmt: skip
         await (tuned.begin_job if detach else tuned.train)(data, **options)
         return tuned
@@ -96,6 +99,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         max_length: int | None = None,
         columns: str | Sequence[str] = (),
         label: str = "",
+        task: bool | None = None,
         detach: bool = False,
         **options: Any,
     ) -> tuple[Self, Data, dict[str, Any]]:
@@ -105,14 +109,14 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         for key in _DETACHED_OPTIONS if detach else _ATTACHED_OPTIONS:
             if key in options:
                 how[key] = options.pop(key)
-        read = partial(recognize, columns=columns, label=label, max_length=max_length)
+        read = partial(recognize, columns=columns, label=label, task=task, max_length=max_length)
         if (validation := options.get("validation")) is not None:
             validation = await read(validation, self._data, held_out=True)
         if adapter is None:
             adapter = "" if (await self.graph()).trainable and not name else USUAL_ADAPTER
         options["validation"] = validation
         request = FineTuning.parse(adapter, name, max_length, **with_batch_size(options, data))
-        if data is None and not (columns or label):
+        if data is None and not (columns or label) and task is None:
             data = await with_timeout(mix_references(session))
         tuned = self
         source = await whole_dataset(await read(data, self._data), "fine_tune", self._data)

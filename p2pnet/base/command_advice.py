@@ -60,3 +60,28 @@ class UnclearColumnsError(UsageError):
     def for_command(self, command: str) -> str:
         """The message, given a command that has the `flags`."""
         return f"{self._advice} `{command}`{self._otherwise}"
+
+
+class UnclearTaskError(UsageError):
+    """A table could be facts or a task.
+
+    Args:
+        place: its file as the user has named it; "" for a program's rows.
+    """
+
+    def __init__(self, place: str) -> None:
+        super().__init__(place)
+        self.place = place
+
+    def __str__(self) -> str:
+        if not self.place:
+            return self.with_choices("pass task=False", "task=True")
+        return self.with_choices("add #task=no to its name", "#task=yes")
+
+    def with_choices(self, facts: str, task: str) -> str:
+        """The message, given how to choose each."""
+        return (
+            f"{self.place or 'the data'} could be facts or a task: for a chat model that knows "
+            f"every row, {facts}; for a model that gives such replies to new inputs, and no "
+            f"longer chats, {task}"
+        )

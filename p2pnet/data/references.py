@@ -93,9 +93,14 @@ def parse_reference(ref: str) -> Reference:
 
 
 def with_choice(
-    ref: str, label: str = "", columns: Sequence[str] = (), sheet: str = "", has_names: bool = True
+    ref: str,
+    label: str = "",
+    columns: Sequence[str] = (),
+    sheet: str = "",
+    has_names: bool = True,
+    is_task: bool | None = None,
 ) -> str:
-    """Adds a selection of table columns, and of their sheet, to a reference."""
+    """Adds the fields of a `Selection` to a reference."""
     place, _ = rows_of(share_of(ref)[0])
     known = parse_reference(re.sub("[#&]weight=[^#&]*", "", place))
     if (label and known.choice.label) or (columns and known.choice.columns):
@@ -104,6 +109,7 @@ def with_choice(
     wanted += [f"columns={','.join(map(quote, columns))}"] if columns else []
     wanted += [f"sheet={quote(sheet)}"] if sheet else []
     wanted += [] if has_names else ["header=no"]
+    wanted += [] if is_task is None else [f"task={'yes' if is_task else 'no'}"]
     if not wanted:
         return ref
     mark = "#" if known.place == place else "&"

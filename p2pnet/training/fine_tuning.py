@@ -152,6 +152,8 @@ async def resolve(
         is_planned = from_json((await session.status(known)).graph).plans_steps
         is_open = settings.rounds is None and not (await session.policy()).community_id
         return replace(settings, rounds=PLANNED) if is_planned and is_open else settings
+    if model.graph.tokenizer and not terms.HasField("objective"):
+        await data.require_clear_kind(session)
     if settings.max_length is None:
         data.read_for(terms.objective)
         settings = await _with_room_for_rows(session, model, settings, data)

@@ -72,9 +72,8 @@ class DatasetSize(NamedTuple):
 
 
 def look_like_facts(conversations: int, reply_tokens: int) -> bool:
-    """Whether some conversations are few or short enough to be learned word for word."""
-    is_short = reply_tokens <= max(FEW_REPLY_TOKENS, FACT_TOKENS_MAX * conversations)
-    return is_short and conversations < UNREPEATED_SAMPLES
+    """Whether some replies are few or short enough to be learned word for word."""
+    return reply_tokens <= max(FEW_REPLY_TOKENS, FACT_TOKENS_MAX * conversations)
 
 
 class Recipe(NamedTuple):

@@ -91,7 +91,9 @@ async def _size_of(session: Session, graph: CompiledGraph, part: TokenizedPart) 
     if not await language_samples.has_conversations(session, graph, samples):
         return DatasetSize(count, weight=part.weight, are_corrections=part.are_corrections)
     tokens = await asyncio.to_thread(unshared_tokens, samples)
-    are_facts = part.are_corrections or look_like_facts(count, samples.totals.trained)
+    may_be_facts = part.is_no_task or count < UNREPEATED_SAMPLES
+    are_short = may_be_facts and look_like_facts(count, part.samples.totals.trained)
+    are_facts = part.are_corrections or are_short
     return DatasetSize(count, True, tokens, part.weight, part.are_corrections, are_facts=are_facts)
 
 

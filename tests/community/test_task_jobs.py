@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -16,9 +17,10 @@ from virtual_time import InlineCompute
 
 from p2pnet.client import auto_settings
 from p2pnet.data.labels import Names
+from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import NARROW_LR
 from p2pnet.log.jobs import begun
-from p2pnet.training import recipe, task_recipe
+from p2pnet.training import recipe, small_jobs, task_recipe
 from p2pnet.training.adapter_plan import plan_adapter
 from p2pnet.training.audit import audit
 from p2pnet.training.data.training_data import TrainingData
@@ -29,7 +31,7 @@ from p2pnet.training.quality.job_examples import examples_in
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
-CHOICE: dict[str, Any] = {"columns": "note", "label": "tide"}
+CHOICE: dict[str, Any] = {"columns": "note", "label": "tide", "task": True}
 
 
 def rows(count: int, *replies: str) -> list[dict[str, str]]:
@@ -103,12 +105,37 @@ async def test_a_faq_keeps_the_recipe_of_conversations(
     monkeypatch.setattr(own_conversations, "OWN_REPLY_TOKENS", 3)
     file = written(tmp_path / "faq.jsonl", *rows(20, "It is high.", "It is low."))
     async with imported(tmp_path) as (_, base):
-        tuned = await base.fine_tune(file, detach=True, **CHOICE)
+        tuned = await base.fine_tune(file, detach=True, columns="note", label="tide")
         await tuned.stop_job()
         assert (await tuned.job())["rehearsal"] == 4
         assert "no longer chat" not in caplog.text
         assert len((await tuned.samples(f"{file}[:10]"))[1]) == 10
         assert "sorted by label" in caplog.text
+
+
+async def test_a_table_that_could_be_facts_or_a_task_is_asked_about(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rehearsal_data, "OWN_CONVERSATIONS_MAX", 2)
+    monkeypatch.setattr(own_conversations, "OWN_REPLY_TOKENS", 3)
+    monkeypatch.setattr(small_jobs, "UNREPEATED_SAMPLES", 300)  # so many are facts only if told
+    table, choice = rows(300, "high", "low"), CHOICE | {"task": None}
+    async with FedSwarm(tmp_path / "swarm", "az") as swarm:
+        ann = Club(swarm, "a").founder
+        base = await ann.import_model(write_model(tmp_path / "model"), name="tiny")
+        made = await base.adapter(name="made")
+        for start in (partial(ann.register_data, "tides"), base.fine_tune, made.fine_tune):
+            with pytest.raises(UsageError, match=r"facts or a task: .*task=False; .*task=True"):
+                await start(table, **choice)
+        assert await ann.session.look_up("tiny-adapter") is None
+
+        await ann.register_data("tides", table, **CHOICE | {"task": False})
+        await ann.propose(add_data=["tides"])
+        for data in (None, table[:299]):  # the adapter remembers the answer
+            await made.fine_tune(data, detach=True)
+            await made.stop_job()
+            job = begun((await made.status()).job.begin)
+            assert (job.validation, job.rehearsal.per_step, len(job.facts.rows)) == ("", 4, 100)
 
 
 async def test_a_job_with_held_out_rows_is_audited_and_continued(

@@ -162,6 +162,26 @@ async def test_a_workbooks_sheet_is_named_and_can_be_chosen(
 
 
 @on_asyncio
+async def test_the_author_says_whether_a_table_is_facts(tmp_path, temporary, monkeypatch) -> None:
+    table = "Asked,Reply\n" + "".join(f"Room {number},{number % 3}\n" for number in range(9))
+    async with served(tmp_path, monkeypatch) as (http, client, token):
+        client.session.policy = lambda: asyncio.sleep(0, SWARM_POLICY)
+
+        async def post(path: str, **body):
+            reply = await http.post(f"/governing/{path}", headers=bearer(token), **body)
+            return await reply.json()
+
+        found = await post("uploads?name=rooms.csv", data=table)
+        values = {key: found[key] for key in ("upload", "file")}
+        values |= {"inputs": ["Asked"], "reply": "Reply"}
+        assert (await post("uploads/preview", json=values))["is_unclear"]
+        values["is_task"] = False
+        shown = await post("uploads/preview", json=values)
+        assert (shown["is_unclear"], shown["is_task"]) == (False, False)
+        assert "task=no" in (await post("commands/contribute", json={"values": values}))["command"]
+
+
+@on_asyncio
 async def test_a_download_needs_its_secret_address(tmp_path, temporary, monkeypatch) -> None:
     async with served(tmp_path, monkeypatch) as (http, client, token):
         client.network.return_value.export = lambda path, progress: asyncio.sleep(

@@ -21,7 +21,9 @@ def script_validation(
 ) -> None:
     """Makes the loss grow with the step, after that step's errors have been raised."""
 
-    async def evaluate(router: object, x: object, y: object, step: int) -> log_pb2.JobScore:
+    async def evaluate(
+        router: object, x: object, y: object, step: int, **_: Any
+    ) -> log_pb2.JobScore:
         await asyncio.sleep(3)
         if errors.get(step):
             raise errors[step].pop()

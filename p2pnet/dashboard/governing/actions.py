@@ -206,6 +206,7 @@ class Contribute(FileAction):
     reply: Column
     sheet: Text = ""
     has_names: bool = True
+    is_task: bool | None = None
 
     def command(self) -> list[str]:
         return ["data", "register", self._reference(self.file), "--name", self._name()]
@@ -224,10 +225,16 @@ class Contribute(FileAction):
 
     def choice(self) -> Selection:
         """What is read of that file."""
-        return Selection(self.reply, self.inputs, sheet=self.sheet, has_names=self.has_names)
+        return Selection(
+            self.reply,
+            self.inputs,
+            is_task=self.is_task,
+            sheet=self.sheet,
+            has_names=self.has_names,
+        )
 
     def _reference(self, file: str) -> str:
-        return with_choice(file, self.reply, self.inputs, self.sheet, self.has_names)
+        return with_choice(file, self.reply, self.inputs, self.sheet, self.has_names, self.is_task)
 
     def _name(self) -> str:
         return f"upload-{Path(self.file).stem}-{self.upload[:6]}"

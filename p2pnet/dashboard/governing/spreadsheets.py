@@ -22,7 +22,12 @@ from p2pnet.data.column_selection import Selection
 from p2pnet.data.references import Reference
 from p2pnet.data.table_rows import FIRST_ROWS, TABLE_ROW_SUFFIXES, Table
 from p2pnet.errors import UsageError, file_errors
-from p2pnet.language.data.table_records import has_text_inputs, open_table, table_names
+from p2pnet.language.data.table_records import (
+    has_text_inputs,
+    open_table,
+    table_names,
+    unclear_tables,
+)
 
 SPREADSHEET_COLUMNS_MAX = 200
 SPREADSHEET_IDLE_S = 60.0
@@ -130,4 +135,5 @@ def preview(path: Path, choice: Selection) -> dict[str, Any]:
     if not shown:
         raise UsageError("no row has both an input and a reply: choose other columns")
     (names,) = table_names([source])
-    return {"total": total, "incomplete": incomplete, "shown": shown, "is_task": names.is_task}
+    kind = {"is_task": names.is_task, "is_unclear": bool(unclear_tables([source]))}
+    return {"total": total, "incomplete": incomplete, "shown": shown, **kind}

@@ -9,6 +9,7 @@ import {recordItem} from "./records.js";
 
 let chosenFile = null;
 let table = null;  // as the node has described it
+let isTask = null;  // the user's answer, if the table could be facts or a task
 let request = new AbortController();
 
 const canUpload = () => !!owner && !!view.community?.found;
@@ -24,6 +25,7 @@ function reset(status) {
   setText($("upload-status"), status);
   setText($("upload-error"), "");
   $("upload-preview").hidden = true;
+  $("upload-kind").hidden = isTask === null;
   offer(null);
 }
 
@@ -51,7 +53,7 @@ async function post(path, body, status) {
 
 async function open([file, ...others]) {
   if (!file) return;
-  table = null;
+  table = isTask = null;
   setText($("upload-title"), `Contribute ${file.name}`);
   $("upload-columns").hidden = $("upload-sheets").hidden = $("upload-header").hidden = true;
   if (!$("upload").open) $("upload").showModal();
@@ -68,7 +70,7 @@ async function open([file, ...others]) {
 
 /** Offers the columns of the file, or of one `sheet`. Without `header`, the node decides whether there is one. */
 async function describe(choice) {
-  table = null;
+  table = isTask = null;
   $("upload-columns").hidden = true;
   const described = await post(`uploads?${new URLSearchParams({name: chosenFile.name, ...choice})}`, chosenFile, "Reading the file…");
   if (!described) return;
@@ -92,9 +94,10 @@ async function preview() {
   }
   const inputs = boxes.filter(box => box.checked).map(box => box.value);
   if (!reply || !inputs.length) return reset("Choose the columns to see what would be learned.");
-  const values = {upload: table.upload, file: table.file, sheet: table.sheet, has_names: table.has_names, inputs, reply};
+  const values = {upload: table.upload, file: table.file, sheet: table.sheet, has_names: table.has_names, inputs, reply, is_task: isTask};
   const found = await post("uploads/preview", JSON.stringify(values), "Reading the rows…");
   if (!found) return;
+  if (found.is_unclear) return askForKind();
   const names = columns => columns.map(column => `“${visible(column)}”`).join(", ");
   const unshared = table.columns.filter(column => column != reply && !inputs.includes(column));
   setText($("upload-status"), "");
@@ -117,6 +120,16 @@ async function preview() {
   }});
 }
 
+function askForKind() {
+  const kind = (value, label, hint) => option({type: "radio", name: "upload-kind", onchange: () => { isTask = value; preview(); }}, label, hint);
+  $("upload-kinds").replaceChildren(
+    kind(false, "Facts", "The model learns every row, as of a price list, and still chats."),
+    kind(true, "A task", "The model learns to give such replies to new inputs, as in sorting e-mails."),
+  );
+  reset("Choose one to see what would be learned.");
+  $("upload-kind").hidden = false;
+}
+
 function acceptDrops(target) {
   for (const type of ["dragover", "dragleave", "drop"]) {
     target.addEventListener(type, event => {
@@ -130,7 +143,7 @@ function acceptDrops(target) {
 
 $("upload-sheet").onchange = ({target}) => describe({sheet: target.value});
 $("upload-has-names").onchange = ({target}) => describe({sheet: $("upload-sheet").value, header: target.checked ? "yes" : "no"});
-$("upload-columns").onchange = preview;
+$("upload-columns").onchange = () => { isTask = null; preview(); };
 $("upload").onclose = () => { if (!$("upload").open) request.abort(); };
 $("choose-file").onclick = () => $("file").click();
 $("file").onchange = () => {

@@ -1,7 +1,7 @@
 """Tells a task from conversations, by the replies in a table. Sans-I/O.
 
 A task's replies are labels, numbers, fields, or quotes of the input. Those of a FAQ are sentences,
-or short facts that differ from row to row.
+or short facts that differ from row to row. See also `lookup_tables`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ CLOSED_LABELS_MAX = 1000
 _LABEL_WORDS_MAX, _LABEL_CHARS_MAX = 5, 80
 _LABELS_CHARS_MAX = 160_000  # of all labels together
 _SPELLINGS_MAX = 8  # per label, on average
-_MOST = 0.8  # of the rows
+MOST_ROWS = 0.8
 _NUMBER = re.compile(r"[-+\u2212$€£]?\.?\d[-+\d\s.,e]*[%€]?")
 _IDENTIFIER = re.compile(r"[^\W_]+(_[^\W_]+)+")
 _FIELDS = re.compile(
@@ -84,7 +84,7 @@ class ReplyCounts:
     def is_task(self) -> bool:
         """Whether most replies are for a program, and not for a person."""
         labels = self._short if self._repeated >= self._rows / 2 else 0
-        return self._extracted + self._codes + labels >= _MOST * self._rows > 0
+        return self._extracted + self._codes + labels >= MOST_ROWS * self._rows > 0
 
     @property
     def has_few_labels(self) -> bool:
@@ -98,8 +98,12 @@ class ReplyCounts:
 
         Fields and quotes may repeat only because several rows tell of the same thing.
         """
-        is_extracted = self._extracted >= _MOST * self._rows
-        return self.has_few_labels if is_extracted else self._are_most_repeated
+        return self.has_few_labels if self.are_extracted else self._are_most_repeated
+
+    @property
+    def are_extracted(self) -> bool:
+        """Whether most replies are fields, or quotes of their inputs."""
+        return self._extracted >= MOST_ROWS * self._rows
 
     @property
     def labels(self) -> tuple[str, ...]:
@@ -111,7 +115,7 @@ class ReplyCounts:
     @property
     def _are_most_repeated(self) -> bool:
         """By the Good-Turing estimate, their share is how likely a new row has a known reply."""
-        return self._repeated >= _MOST * self._rows
+        return self._repeated >= MOST_ROWS * self._rows
 
     @property
     def _repeated(self) -> int:

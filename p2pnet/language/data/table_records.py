@@ -10,7 +10,7 @@ from typing import Any
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.data.column_selection import ALL_COLUMNS, Selection
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.learned_tables import same_table
+from p2pnet.data.learned_tables import TableKey, same_table
 from p2pnet.data.references import Reference
 from p2pnet.data.table_rows import FIRST_ROWS, column_key
 from p2pnet.errors import UsageError
@@ -25,6 +25,7 @@ from p2pnet.language.data.columns import (
     is_text,
     table_for,
 )
+from p2pnet.language.data.lookup_tables import JUDGED_ROWS, TableKind, kind_of
 from p2pnet.language.data.messages import decoded
 from p2pnet.language.data.questions import CONVERSATION_KEYS
 from p2pnet.language.data.reply_kinds import ReplyCounts
@@ -120,26 +121,66 @@ def table_names(sources: Sequence[RecordSource], remembered: Names = NAMELESS) -
 
     Tables with the same columns count as one, so a few more rows belong to the same task.
     """
-    chosen = [source.columns() for source in sources]
-    known = {each.key: same_table(remembered, each.key) for each in chosen if each}
-    counts = {key: ReplyCounts(table.classes) for key, table in known.items()}
-    for source, columns in zip(sources, chosen, strict=True):
-        if columns:
-            _count(source, counts[columns.key])
+    tables = _read_tables(sources, remembered)
+    chosen = (source.columns() for source in sources)
+    return [tables[each.key].names(each) if each else NAMELESS for each in chosen]
+
+
+def unclear_tables(
+    sources: Sequence[RecordSource], remembered: Names = NAMELESS
+) -> list[RecordSource]:
+    """Those that could be facts or a task, and that neither the user nor the model decides.
+
+    Stored datasets are not among them: that was asked when they were registered.
+    """
+    tables = _read_tables(sources, remembered, JUDGED_ROWS)
     return [
-        _names(each, counts[each.key], known[each.key]) if each else NAMELESS for each in chosen
+        source
+        for source in sources
+        if isinstance(source, TableRecords) and source.columns().is_task is None
+        if tables[source.columns().key].is_unclear
     ]
 
 
-def _count(source: RecordSource, counts: ReplyCounts) -> None:
-    for _, cells in source.cells():
-        check_cancelled()
-        counts.add(_AS_RECORD.prompt(cells), _AS_RECORD.answer(cells))
+class _Table:
+    """The rows of all sources with the same columns, and what a model remembers of those."""
+
+    def __init__(self, known: Names) -> None:
+        self._known, self._counts = known, ReplyCounts(known.classes)
+        self._first: list[tuple[str, str]] = []
+
+    def add(self, prompt: str, reply: str) -> None:
+        self._counts.add(prompt, reply)
+        if prompt and reply and len(self._first) < JUDGED_ROWS:
+            self._first.append((prompt, reply))
+
+    @property
+    def is_unclear(self) -> bool:
+        return not self._known.reply and kind_of(self._first, self._counts) is TableKind.UNCLEAR
+
+    def names(self, columns: Columns) -> Names:
+        counts, is_task = self._counts, columns.is_task
+        if is_task is None:
+            is_task = self._known.is_task or self._seems_task
+        is_closed = is_task and (counts.is_closed or self._known.classes)
+        return Names(counts.labels if is_closed else (), columns.inputs, columns.reply, is_task)
+
+    @property
+    def _seems_task(self) -> bool:
+        kind = kind_of(self._first, self._counts)
+        if kind is TableKind.UNCLEAR:  # a model that knows the table has learned it as facts
+            return self._counts.is_task and not self._known.reply
+        return kind is TableKind.TASK
 
 
-def _names(columns: Columns, counts: ReplyCounts, remembered: Names) -> Names:
-    is_task = columns.is_task
-    if is_task is None:
-        is_task = counts.is_task or remembered.is_task
-    is_closed = is_task and (counts.is_closed or remembered.classes)
-    return Names(counts.labels if is_closed else (), columns.inputs, columns.reply, is_task)
+def _read_tables(
+    sources: Sequence[RecordSource], remembered: Names, rows_max: int | None = None
+) -> dict[TableKey, _Table]:
+    tables: dict[TableKey, _Table] = {}
+    for source in sources:
+        if columns := source.columns():
+            table = tables.setdefault(columns.key, _Table(same_table(remembered, columns.key)))
+            for _, cells in islice(source.cells(), rows_max):
+                check_cancelled()
+                table.add(_AS_RECORD.prompt(cells), _AS_RECORD.answer(cells))
+    return tables

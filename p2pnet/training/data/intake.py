@@ -55,6 +55,7 @@ async def recognize(
     *,
     columns: str | Sequence[str] = (),
     label: str = "",
+    task: bool | None = None,
     max_length: int | None = None,
     held_out: bool = False,
 ) -> Recognized:
@@ -63,22 +64,23 @@ async def recognize(
     Args:
         network: the one that will read the data, if that is known.
         columns, label: those of a table, as for `--columns` and `--label`.
+        task: whether that table is a task, as for `#task=`.
         max_length, held_out: see `OpenedData`.
 
     Raises:
         UsageError: the data cannot be read, or has no columns to choose from.
     """
-    is_chosen = bool(columns or label)
+    is_chosen = bool(columns or label) or task is not None
     names = (columns,) if isinstance(columns, str) else tuple(columns or ())
     if refs := _references(given):
         if is_chosen:
-            refs = [with_choice(ref, label, names) for ref in refs]
+            refs = [with_choice(ref, label, names, is_task=task) for ref in refs]
         return await cancellable(
             partial(TrainingData, refs, max_length=max_length, held_out=held_out)
         )
     if (is_list := _is_records(given)) or _is_hugging_face(given):
         if is_chosen:
-            return await _table(given, Selection(label, names), max_length)
+            return await _table(given, Selection(label, names, is_task=task), max_length)
         if is_list:
             return TrainingData("the data", program_rows(given), max_length=max_length)
         return await _hugging_face(given, network, max_length)

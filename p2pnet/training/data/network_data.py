@@ -124,6 +124,8 @@ class NetworkData:
         table = await source.table_names(session)
         if source.objective.kind:  # a reward accepts other replies than the table's
             table = joined_tables([table, NAMELESS])
+        else:
+            await source.require_clear_kind(session)
         await with_timeout(
             names.remember_table(session, network.info, network.owner(), known, table)
         )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
+from p2pnet.base.command_advice import UnclearTaskError
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
@@ -292,6 +294,15 @@ class OpenedData:
             for part in parts:
                 part._table = next(found) if part in records else NAMELESS
         return joined_tables([part._table or NAMELESS for part in parts])
+
+    async def require_clear_kind(self, session: Session) -> None:
+        """Raises UnclearTaskError if one of its tables could be facts or a task."""
+        await self.table_names(session)
+        known = self._remembered or NAMELESS
+        unclear = await cancellable(table_records.unclear_tables, self.records, known)
+        for part, _ in self.parts:
+            if part._raw in unclear:
+                raise UnclearTaskError(re.split(r"[#\[]", part._given)[0] if part._named else "")
 
     @property
     def _is_task(self) -> bool:

@@ -57,13 +57,17 @@ log = logging.getLogger(__name__)
 
 
 class TokenizedPart(NamedTuple):
-    """One dataset of a job, before it is mixed with the others."""
+    """One dataset of a job, before it is mixed with the others.
+
+    `is_no_task`: the user has said so, which makes its rows facts however many they are.
+    """
 
     name: str
     weight: float
     samples: TokenSamples
     are_corrections: bool
     is_task: bool = False
+    is_no_task: bool = False
 
 
 class TrainingData(OpenedData):
@@ -120,7 +124,11 @@ class TrainingData(OpenedData):
                 is_saved = isinstance(raw, RecordSource) and await cancellable(are_saved, raw)
                 name = part._title.partition("#")[0] if part._is_task else part._title
                 name = name or "the data"
-                found.append(TokenizedPart(name, weight, samples, is_saved, part._is_task))
+                columns = raw.columns() if isinstance(raw, RecordSource) else None
+                is_no_task = columns is not None and columns.is_task is False
+                found.append(
+                    TokenizedPart(name, weight, samples, is_saved, part._is_task, is_no_task)
+                )
         return found
 
     async def as_written(self, session: Session, graph: CompiledGraph) -> list[TokenSamples]:
@@ -434,6 +442,7 @@ class TrainingData(OpenedData):
             self._check_whole()
             if isinstance(self._raw, Corpus):
                 return await cancellable(stored_corpus, self._raw, self.ref)
+            await self.require_clear_kind(session)
             records = await with_earlier_dates(session, owner, self._raw)
             return await asyncio.to_thread(records.stored)
         if self.arrays is not None or self._raw is not None or self.unread is not None:

@@ -41,7 +41,10 @@ def test_train_evaluate_and_infer(tmp_path: Path) -> None:
         adapter = "--adapter", "r=8,lr=0.01", "--name", "intents"
         refused = swarm.cli("train", "base", *adapter, "--data", train, node=node)
         (advised,) = re.findall(r"`p2pnet (.+ --columns text --label category)`", refused.err)
-        trained = swarm.cli(*shlex.split(advised))
+        asked = swarm.cli(*shlex.split(advised))
+        as_facts, as_task = re.findall(r"`p2pnet (.+?)`", asked.err)
+        assert (asked.rc, "train.csv#task=no" in as_facts) == (1, True)
+        trained = swarm.cli(*shlex.split(as_task))
         assert trained.rc == 0, trained
         assert "one of 2 labels, and will no longer chat" in trained.err
         assert "token accuracy" in trained.out + trained.err
