@@ -2,6 +2,9 @@
 
 One real node is the community's governor, trusted node and only trainer. The third week corrects an
 earlier correction. A last job repeats the first week's corrections without rehearsal.
+
+A week's CPU time is that of the node and the commands, for training, comparing and releasing. To
+measure another version, run a copy of `benchmarks` with the Python in which that is installed.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import resource
 import subprocess
 import sys
 import tempfile
@@ -20,7 +24,7 @@ from typing import Any
 from benchmarks.corrections import questions
 from benchmarks.corrections.faq import faq_rows
 from benchmarks.corrections.questions import CORRECTED_AGAIN, FACTS, ORDINARY, Fact, Question
-from benchmarks.processes import Processes
+from benchmarks.processes import Process, Processes
 from p2pnet import AsyncClient
 
 COMMAND_S = 7200.0
@@ -31,8 +35,8 @@ _P2PNET = (sys.executable, "-m", "p2pnet")
 class Community:
     """A node's community, and what its base model knows."""
 
-    def __init__(self, folder: Path, arc: Path | None) -> None:
-        self._folder, self._arc = folder, arc
+    def __init__(self, folder: Path, node: Process, arc: Path | None) -> None:
+        self._folder, self._node, self._arc = folder, node, arc
         self._known: Sequence[Question] = ORDINARY
         self._known_in_arc: set[int] = set()
 
@@ -60,12 +64,25 @@ class Community:
         self.run("data", "register", file, "--name", name)
         self.run("propose", "--add-data", name)
 
-    def release(self, name: str, facts: Sequence[Fact], *flags: object) -> None:
-        """Trains and releases an adapter, and prints its wrong replies and its counts."""
-        self.run("train", "base", "--adapter", "r=8", "--name", name, *flags)
+    def release(self, name: str, *flags: object) -> None:
+        """Trains and releases an adapter, and prints what that has cost."""
+        began_s = self._cpu_s()
+        steps = self.run("train", "base", "--adapter", "r=8", "--name", name, *flags)["steps"]
+        trained_s = self._cpu_s() - began_s
         proposal = "propose", "--release", "latest", "--of", name
         compared = self.run(*proposal, "--compare-only")["comparison"]
         self.run(*proposal, "--no-compare")  # a worse model is measured too
+        _say(
+            f"{name}: {self._cpu_s() - began_s:.0f} CPU s, of which {trained_s:.0f} for {steps} "
+            f"steps; warnings: {compared['replies']['worse'] or 'none'}"
+        )
+
+    def _cpu_s(self) -> float:
+        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return self._node.cpu_s() + commands.ru_utime + commands.ru_stime
+
+    def judge(self, name: str, facts: Sequence[Fact]) -> None:
+        """Prints the current release's wrong replies and its counts."""
         groups = {
             "learned": [Question(fact.question, fact.keys) for fact in facts],
             "in other words": [Question(fact.reworded, fact.keys) for fact in facts],
@@ -78,7 +95,7 @@ class Community:
             for question in wrong:
                 _say(f"    not {group}: {question.text} {replies[question]!r}")
             counts.append(f"{group} {len(asked) - len(wrong)} of {len(asked)}")
-        _say(f"{name}: {', '.join(counts)}; warnings: {compared['replies']['worse'] or 'none'}")
+        _say(f"{name}: {', '.join(counts)}")
 
     async def judge_by_arc(self, name: str) -> None:
         """Prints a model's score, and how many right answers of the first one it has kept."""
@@ -105,16 +122,19 @@ def measure(community: Community, options: argparse.Namespace) -> None:
         community.add("faq", faq_rows(options.faq))
     taught: dict[str, Fact] = {}
     for week in range(1, options.weeks + 1):
-        facts = FACTS[(week - 1) * options.corrections : week * options.corrections]
+        facts = FACTS[len(taught) : options.first + (week - 1) * options.corrections]
         facts += [CORRECTED_AGAIN] * (week == CORRECTED_IN_WEEK)
         taught |= {fact.question: fact for fact in facts}
         community.add(f"corrections{week}", [fact[:2] for fact in facts])
-        community.release(f"week{week}", list(taught.values()), "--seed", options.seed)
+        community.release(f"week{week}", "--seed", options.seed)
+        if options.judge_all or week in (1, options.weeks):
+            community.judge(f"week{week}", list(taught.values()))
     for name in ("base", "atlas"):
         asyncio.run(community.judge_by_arc(name))
     if options.harmful:
         flags = "--data", "corrections1", "--epochs", 40, "--rehearsal", 0
-        community.release("harmful", FACTS[: options.corrections], *flags)
+        community.release("harmful", *flags)
+        community.judge("harmful", FACTS[: options.first])
         asyncio.run(community.judge_by_arc("atlas"))
 
 
@@ -124,12 +144,15 @@ def main() -> None:
     add("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     add("--weeks", type=int, default=5)
     add("--corrections", type=int, default=20, help="in each week")
+    add("--first", type=int, metavar="CORRECTIONS", help="in the first week, if it has more")
+    add("--judge-all", action=argparse.BooleanOptionalAction, default=True, help="or two weeks")
     add("--faq", type=int, default=0, metavar="ROWS", help="older data, of which five are wrong")
     add("--seed", type=int, default=0)
     add("--harmful", action=argparse.BooleanOptionalAction, default=True, help="the last job")
     add("--arc", type=Path, metavar="FILE", help="ARC-Easy as JSON lines of query, choices, gold")
     options = parser.parse_args()
-    if not 0 < options.weeks * options.corrections <= len(FACTS):
+    options.first = options.first or options.corrections
+    if not 0 < options.first + (options.weeks - 1) * options.corrections <= len(FACTS):
         parser.error(f"there are {len(FACTS)} corrections")
     # In /tmp, because the data directory contains Unix sockets, whose paths must be short.
     with (
@@ -138,8 +161,9 @@ def main() -> None:
     ):
         alone = "--listen", "/ip4/127.0.0.1/tcp/0", "--no-lan", "--no-port-mapping"
         join = "join", "--dedicated", "--memory", "10GiB", "--until-eof", "--json", *alone
-        processes.start([*_P2PNET, *join, "--data-dir", str(folder / "node")], folder).line()
-        measure(Community(folder, options.arc), options)
+        node = processes.start([*_P2PNET, *join, "--data-dir", str(folder / "node")], folder)
+        node.line()
+        measure(Community(folder, node, options.arc), options)
 
 
 if __name__ == "__main__":
