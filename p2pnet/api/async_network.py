@@ -19,6 +19,7 @@ from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
 from p2pnet.errors import UsageError
+from p2pnet.training.continuation import adapter_to_continue
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.intake import Data, recognize, whole_dataset, with_batch_size
 from p2pnet.training.fine_tuning import (
@@ -30,7 +31,7 @@ from p2pnet.training.fine_tuning import (
 )
 
 # The options of `train` and of `begin_job` that are no part of a job's terms.
-_ATTACHED_OPTIONS = "on_step", "on_epoch", "on_notice", "callbacks", "log", "progress", "resume"
+_ATTACHED_OPTIONS = "on_step", "on_epoch", "on_notice", "callbacks", "log", "progress"
 _DETACHED_OPTIONS = ("after",)
 
 
@@ -62,6 +63,9 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         repeated until they are learned, with rehearsal so that the model keeps what it knew. The
         same call resumes an interrupted run, or else continues to train that adapter. If those
         weights have learned data that was withdrawn, a new adapter starts from the base model.
+
+        If a community's mix has only a few new examples, a new adapter continues that of the
+        current release. With `resume=False` it starts from the base model all the same.
 
         Args:
             data: one or several references as for `--data`, a list of records, or a Hugging Face
@@ -105,7 +109,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
     ) -> tuple[Self, Data, dict[str, Any]]:
         """Returns the network to train, and the arguments of its `train` or `begin_job`."""
         session = self._network.session
-        how = {} if detach else {"resume": True}
+        resumes = options.pop("resume", True)
+        how = {} if detach else {"resume": resumes}
         for key in _DETACHED_OPTIONS if detach else _ATTACHED_OPTIONS:
             if key in options:
                 how[key] = options.pop(key)
@@ -125,7 +130,12 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             base = self if start is self.info else type(self)(self._client, start)
             model = await with_timeout(BaseModel.of(session, start))
             settings = await resolve(session, model, request, source)
-            tuned = await base.adapter(**asdict(settings))
+            last = resumes and await adapter_to_continue(session, model, settings, request, source)
+            if last:
+                made = await last.submit(session, self._network.owner(), start, model, settings)
+                tuned = type(self)(self._client, made)
+            else:
+                tuned = await base.adapter(**asdict(settings))
         return tuned, source, request.options_for(await tuned.graph()) | how
 
     async def export(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -44,7 +45,8 @@ _HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
 )  # fmt: skip
 @click.option(
     "--data", "datasets", multiple=True, metavar="REF", callback=apply_table_options,
-    help="Show a dataset's holders, and how long an epoch takes in rounds or with --adapter.",
+    help="Show a dataset's holders, and how long an epoch takes in rounds or with --adapter. For "
+    "an adapter in a community, the default is the training mix.",
 )  # fmt: skip
 @click.option(
     "--epochs", type=Integer(1), show_default="as for train",
@@ -129,9 +131,11 @@ def plan(
     displaces: present if it counts on the memory of a community's idle models
     release_warning: with --adapter, present if a community lacks the memory to release it
     imported: with --adapter: false if the plan includes importing the model
-    epoch: with --adapter and --data: {"samples", "tokens", "trained_tokens", "longest", "seconds"}
+    epoch: with --adapter and --data or a mix:
+        {"samples", "tokens", "trained_tokens", "longest", "seconds"}
     job: with those too, what `train` would do: {"steps", "epochs", "samples", "batch_size",
-        "rehearsal", "seconds"}; samples: of an epoch, in which conversations may be repeated
+        "rehearsal", "seconds", "continues"}; samples: of an epoch, in which conversations may be
+        repeated; continues: the release whose adapter it begins with, or null
     small_job: if it rehearses: {"epochs", "rehearsal", "seconds"}; epochs: mean passes, rounded
 
     If the swarm is too small, the exit code is 1, and the JSON is {"name", "error",
@@ -143,6 +147,7 @@ def plan(
         raise UsageError("--epochs and --rehearsal describe a job: add --adapter r=8 and --data")
     if adapter:
         from p2pnet.training.adapter_plan import plan_adapter
+        from p2pnet.training.data.community_data import mix_references
         from p2pnet.training.data.training_data import TrainingData
         from p2pnet.training.fine_tuning import FineTuning
 
@@ -155,6 +160,11 @@ def plan(
         )
         data = TrainingData(datasets, max_length=max_length) if datasets else None
         with common.connect() as client:
+            with suppress(UsageError):  # there is no training mix
+                data = data or TrainingData(
+                    client.run(mix_references(client.session, "planning for")),
+                    max_length=max_length,
+                )
             found = client.run(plan_adapter(
                 client.session, spec.as_posix(), request, data=data,
                 weights=weights or "", context=context or 0,

@@ -4,7 +4,8 @@ What hosts and orchestrators do for it is in `p2pnet.rounds`, `p2pnet.vnode.trai
 `p2pnet.orchestrator.training`.
 
 1. `fine_tuning` resolves a request to an adapter's settings. `recipe`, `task_recipe` and
-   `batch_size` choose the defaults, and `adapter_plan` forecasts the job.
+   `batch_size` choose the defaults, and `adapter_plan` forecasts the job. By `continuation`, a
+   community's small week begins with the released adapter.
 2. `data` recognizes what the user has named, turns it into samples, and stores them on peers.
 3. `jobs` starts a job that outlives its command, and `followed_jobs` shows its progress. `runs`
    starts one that the user's program feeds.

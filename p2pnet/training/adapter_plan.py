@@ -23,12 +23,14 @@ from p2pnet.language.release_memory import release_warning
 from p2pnet.language.weight_format import bytes_to_train, choose_format, free_bytes, hosts_of
 from p2pnet.platforms.paths import has_separator
 from p2pnet.training.batch_size import usual_batch_size
+from p2pnet.training.continuation import adapter_to_continue
 from p2pnet.training.data.epoch_size import EpochSize, loaded_size
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.expected_time import planned_s, recipe_json
 from p2pnet.training.fine_tuning import BaseModel, FineTuning, resolve
 from p2pnet.training.jobs import terms_of
 from p2pnet.training.small_jobs import apply_recipe, automatic_options
+from p2pnet.v1.log_pb2 import Continuation
 
 _SHORTEST = 128  # tokens; no shorter max_length is suggested
 _SHORT_CONTEXT = 4096
@@ -103,7 +105,10 @@ async def plan_adapter(
         return found
     found["epoch"] = epoch._asdict() | {"seconds": planned_s(found, epoch, epoch.samples, 0)}
     options = request.options_for(graph) | {"batch_size": batch_size}
-    found["job"] = job = await _job(session, model, adaptation, data, options)
+    start = await adapter_to_continue(session, model, given, request, data)
+    found["job"] = job = await _job(
+        session, model, adaptation, data, options, start.terms if start else None
+    )
     if job["rehearsal"]:
         passes = round(job["epochs"] * job["samples"] / epoch.samples)
         found["small_job"] = {key: job[key] for key in ("rehearsal", "seconds")} | {
@@ -118,19 +123,21 @@ async def _job(
     adaptation: Adaptation,
     data: TrainingData,
     options: Mapping[str, Any],
+    continued: Continuation | None,
 ) -> dict[str, Any]:
     """The recipe and time of the job that `train` would start."""
     graph, terms = with_adapters(model.graph, adaptation), terms_of(**options)
     check_rehearsal(graph, terms)
     if automatic_options(options):
-        data = (await apply_recipe(session, graph, terms, data, options)).epoch
+        data = (await apply_recipe(session, graph, terms, data, options, continued)).epoch
     size = await _count(session, graph, data)
     job = recipe_json(graph, terms, size.samples)
     samples = job["steps"] * job["batch_size"]
     planned = await model.plan(
         session, adaptation, job["batch_size"], job_samples=samples, **size.for_plan()
     )
-    return job | {"seconds": planned_s(planned, size, samples, job["rehearsal"])}
+    seconds = planned_s(planned, size, samples, job["rehearsal"])
+    return job | {"seconds": seconds, "continues": continued and continued.release}
 
 
 async def _refusal_with_import(

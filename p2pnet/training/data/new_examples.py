@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from itertools import chain
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -14,9 +14,10 @@ from p2pnet.client.session import Session
 from p2pnet.data.token_samples import Sample, TokenSamples, concatenate, samples_of
 from p2pnet.errors import NotFoundError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.language.import_export import tokenizer_of
 from p2pnet.training.data.training_data import TokenizedPart, TrainingData
-from p2pnet.training.quality.chat_format import ChatFormat
+
+if TYPE_CHECKING:
+    from p2pnet.training.quality.chat_format import ChatFormat
 
 COMPARED_BYTES_MAX = 64 << 20
 
@@ -44,6 +45,9 @@ async def changes_since(
     session: Session, graph: CompiledGraph, data: TrainingData, dataset_id: str
 ) -> Changes:
     """Compares conversations with a job's dataset. Raises NotFoundError or RemoteError."""
+    from p2pnet.language.import_export import tokenizer_of
+    from p2pnet.training.quality.chat_format import ChatFormat
+
     dataset, holders = await datasets.existing(session, dataset_id)
     if dataset.about.size_bytes > COMPARED_BYTES_MAX:
         raise NotFoundError(f"the dataset {dataset_id} is too large to be compared")
