@@ -9,6 +9,7 @@ It may be interrupted, and run again at any time. The exit code is 1 if a govern
 import argparse
 import hashlib
 import sys
+from pathlib import Path
 
 import p2pnet
 from p2pnet.errors import P2PNetError, UsageError
@@ -33,7 +34,12 @@ def week(client: p2pnet.Client, model: str, accept_new: bool) -> None:
     if not any(job["network"] == name and job["state"] == "done" for job in client.jobs()):
         client.network(model).fine_tune(mix, name=name)
     print(f"{name} is trained.", flush=True)
+    # The community forgets a proposal when it lapses, also a rejected one.
+    if (proposed := Path.home() / f".p2pnet-proposed-{name}").exists():
+        sys.exit(f"Governors did not accept {name}: change the mix, or propose it yourself.")
     proposal = client.propose(release="latest", of=name)  # raises WorseReleaseError
+    if proposal["stage"] != "decided":
+        proposed.touch()
     print(f"{proposal['title']} is {proposal['stage']}.")
 
 

@@ -78,3 +78,13 @@ def test_weeks_without_a_governor(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         assert metrics(node)["p2pnet_open_proposals"] == 1
         with pytest.raises(SystemExit, match="Governors must first decide"):
             week()
+
+        bob.sign(ann.proposals()[0]["id"])
+        ann.register_data("more", [example("more?", "cat")])
+        bob.sign(ann.propose(add_data="more")["id"])
+        monkeypatch.setattr(Path, "home", lambda: tmp_path)
+        assert week()[0] == 1
+        bob.object_to(ann.proposals()[0]["id"], "not this one")
+        with pytest.raises(SystemExit, match="Governors did not accept"):
+            week()
+        assert ann.proposals() == []
