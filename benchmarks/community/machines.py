@@ -22,7 +22,8 @@ Event = dict[str, Any]
 COMMAND_S, JOB_S = 300.0, 3600.0
 HOME_LINK = Speed()
 # Another version's command, such as an earlier release's, can be measured instead of this one.
-_P2PNET = shlex.split(os.environ.get("BENCH_P2PNET", "")) or [sys.executable, "-m", "p2pnet"]
+P2PNET_COMMAND = shlex.split(os.getenv("BENCH_P2PNET", "")) or [sys.executable, "-m", "p2pnet"]
+EARLIER_COMMAND = shlex.split(os.getenv("BENCH_EARLIER", ""))  # some benchmarks compare with it
 _JOIN = "--until-eof", "--no-lan", "--no-port-mapping", "--device", "cpu", "--dedicated"
 
 
@@ -33,7 +34,8 @@ class Machine:
         internet, shares: without them, it is on loopback, and its CPU cannot be limited.
         link: of the community that it joins.
         speed: of its link; None: it has no limit.
-        program: runs the node.
+        version: runs the commands.
+        program: runs the node, if that is not `version`.
     """
 
     def __init__(
@@ -46,10 +48,12 @@ class Machine:
         memory: str = "2GiB",
         cpus: int = 1,
         speed: Speed | None = HOME_LINK,
-        program: Sequence[str] = _P2PNET,
+        version: Sequence[str] = P2PNET_COMMAND,
+        program: Sequence[str] = (),
     ) -> None:
         self._processes, self._internet, self._shares = processes, internet, shares
         self._printed: list[Event] = []
+        self._version, program = version, program or version
         self._path, listen = path, "/ip4/127.0.0.1/tcp/0"
         if internet is not None:
             self._host = internet.at_line(speed) if speed else internet.public()
@@ -72,7 +76,7 @@ class Machine:
 
     def start(self, *words: object) -> Process:
         """Starts a client command."""
-        return self._start(_P2PNET, *words)
+        return self._start(self._version, *words)
 
     def run(self, *words: object) -> Event:
         """Runs a client command, and returns its first line."""

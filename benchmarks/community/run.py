@@ -56,6 +56,7 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     "community-release": ("A release over home links", releases.measure_release),
     "community-serving": ("Chats on one and on three hosts", releases.measure_serving),
     "tasks-few": ("2,000 rows of Banking77", tasks.measure_few_rows),
+    "tasks-labels": ("Labelling rows of Banking77", tasks.measure_labelling),
     "tasks-all": ("All rows of Banking77", tasks.measure_all_rows),
     "tasks-fields": ("ViGGO's attributes", tasks.measure_fields),
     "tasks-steps": ("A step of short samples", tasks.measure_steps),

@@ -10,11 +10,20 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
-from benchmarks.community.machines import JOB_S, Event, Machine, found_community
+from benchmarks.community.machines import (
+    EARLIER_COMMAND,
+    JOB_S,
+    P2PNET_COMMAND,
+    Event,
+    Machine,
+    found_community,
+)
 from benchmarks.community.task_tables import BANKING, VIGGO, Row, Task, percent_right
 from benchmarks.processes import Process, Processes, Skipped, cpu_s_with_commands
 from benchmarks.runtime import models
@@ -23,11 +32,13 @@ from benchmarks.systems import ROOT
 from p2pnet.graph.adapters import NARROW_LR
 from p2pnet.training.task_recipe import TASK_BATCH_SIZE, TASK_LR_FACTOR, task_epochs
 
-PEFT, TRANSFORMERS, FEW_SHOT = "peft", "transformers", "five examples"
+PEFT, TRANSFORMERS, FEW_SHOT, EARLIER = "peft", "transformers", "five examples", "earlier"
 FEW_ROWS, PROMPT_EXAMPLES, STEP_ROWS = 2000, 5, (1, 2, 8, 32)
 _LONG_S = 4 * JOB_S
 _ADAPTER, _LABEL_TOKENS, _FIELDS_TOKENS = "tuned", 24, 128
+_WARM_UP_ROWS = 8
 _TIMED_ROWS = 320  # of a job that shows the time of a step
+_ROWS_PER_LABEL, _LABELLED_ROWS = 6, 400  # after so few, replies have the length of labels
 _PROMPTED_ROWS = 200  # of the test file; with examples, a prompt is several times as long
 
 
@@ -35,15 +46,29 @@ class _Community:
     """A trusted node with the model, and its registered volunteers."""
 
     def __init__(
-        self, processes: Processes, directory: Path, run: Run, nodes: int, cpus: int
+        self,
+        processes: Processes,
+        directory: Path,
+        run: Run,
+        nodes: int,
+        cpus: int,
+        version: Sequence[str],
     ) -> None:
-        def join(name: str, *link: str) -> Machine:
-            return Machine(processes, None, None, directory / name, *link, memory="4GiB", cpus=cpus)
-
-        self.processes, self.directory = processes, directory
+        self.processes, self.directory, self._cpus = processes, directory, cpus
         self.model = models.checkpoint(run.size(models.SMOL, models.TINY), directory, run)
-        self.members = found_community(join, nodes, is_registered=nodes > 1)
+        join = partial(self._join, version)
+        self.members = found_community(join, nodes, is_invited=True, is_registered=nodes > 1)
         self.command("import", self.model, "--name", "smol")
+
+    def _join(self, version: Sequence[str], name: str, *link: str) -> Machine:
+        given = self.processes, None, None, self.directory / name, *link
+        return Machine(*given, memory="4GiB", cpus=self._cpus, version=version)
+
+    def upgrade(self) -> None:
+        """Restarts the trusted node with the version that is being measured."""
+        self.members[0].node.last_line()
+        self.members[0] = self._join(P2PNET_COMMAND, "trusted")
+        self.members[0].wait_for("ready")
 
     def command(self, *words: object) -> tuple[Event, float]:
         """Runs it on the trusted node, and returns its last line and the CPU seconds of all."""
@@ -59,12 +84,12 @@ class _Community:
         job = "smol", "--adapter", "r=8", "--name", name, "--data", data, *task.flags
         return self.command("train", *job, *flags)[1]
 
-    def evaluate(self, task: Task, rows: Sequence[Row]) -> float:
-        """The percentage of right replies."""
+    def evaluate(self, task: Task, rows: Sequence[Row]) -> tuple[float, float]:
+        """The percentage of right replies, and the CPU seconds."""
         data = task.write(self.directory / "test.csv", rows)
-        found, _ = self.command("evaluate", _ADAPTER, "--data", data)
+        found, used_s = self.command("evaluate", _ADAPTER, "--data", data)
         print(json.dumps(found["replies"] | {"wrong": None}), file=sys.stderr, flush=True)
-        return float(100 * found["replies"]["share"])
+        return float(100 * found["replies"]["share"]), used_s
 
     def infer(
         self, name: str, task: Task, rows: Sequence[Row], *flags: object
@@ -86,9 +111,11 @@ class _Community:
 
 
 @contextmanager
-def _community(directory: Path, run: Run, nodes: int = 1, cpus: int = 1) -> Iterator[_Community]:
+def _community(
+    directory: Path, run: Run, nodes: int = 1, cpus: int = 1, version: Sequence[str] = ()
+) -> Iterator[_Community]:
     with Processes(directory) as processes:
-        yield _Community(processes, directory, run, nodes, cpus)
+        yield _Community(processes, directory, run, nodes, cpus, version or P2PNET_COMMAND)
 
 
 def _line(name: str, unit: str, goal: Goal | None = None, **figures: float) -> Line:
@@ -111,7 +138,7 @@ def measure_few_rows(directory: Path, run: Run) -> Results:
         train_s = community.train(BANKING, rows)
         trained = json.loads(rival.line(_LONG_S))  # until then, a full pipe would block this side
         rival.send(do="answer", questions=[text for text, _ in test], tokens=_LABEL_TOKENS)
-        right = community.evaluate(BANKING, test)
+        right, _ = community.evaluate(BANKING, test)
         labels, infer_s = community.infer(_ADAPTER, BANKING, test)
         answered = json.loads(rival.line(_LONG_S))
     theirs = percent_right(test, answered["replies"])
@@ -127,6 +154,45 @@ def measure_few_rows(directory: Path, run: Run) -> Results:
     return Results(lines)
 
 
+def measure_labelling(directory: Path, run: Run) -> Results:
+    """`infer` and `evaluate` on Banking77, against transformers with the same weights.
+
+    If `BENCH_EARLIER` is an earlier release's command, that trains and answers first, and its node
+    is then upgraded. Loading the model is left out.
+    """
+    by_label = defaultdict[str, list[Row]](list)
+    for row in BANKING.rows("train", run):
+        by_label[row[1]].append(row)
+    rows = [row for own in by_label.values() for row in own[:_ROWS_PER_LABEL]]
+    test = BANKING.rows("test", run)[:_LABELLED_ROWS]
+    labels, inferred, evaluated = dict[str, list[str]](), dict[str, float](), dict[str, float]()
+    with _community(directory, run, version=EARLIER_COMMAND) as community:
+
+        def measure(who: str) -> None:
+            community.infer(_ADAPTER, BANKING, rows[:_WARM_UP_ROWS])
+            labels[who], used_s = community.infer(_ADAPTER, BANKING, test)
+            inferred[who] = len(test) / used_s
+            evaluated[who] = len(test) / community.evaluate(BANKING, test)[1]
+
+        community.train(BANKING, rows, "--epochs", 1, "--batch-size", 8)
+        if EARLIER_COMMAND:
+            measure(EARLIER)
+            community.upgrade()
+        measure(P2PNET)
+        community.command("export", _ADAPTER, "--merge", "--output", merged := directory / "merged")
+        rival, questions = community.peer("peft_task", merged), [text for text, _ in test]
+        theirs = rival.ask("answer", JOB_S, questions=questions, tokens=_LABEL_TOKENS)
+    speeds = {P2PNET: inferred[P2PNET], TRANSFORMERS: len(test) / theirs["cpu_s"]}
+    lines = [_line("infer", "rows/CPU s", Goal(ratio_min=2), **speeds)]
+    if EARLIER_COMMAND:
+        same = 100 * sum(map(str.__eq__, labels[P2PNET], labels[EARLIER])) / len(test)
+        lines += [
+            _line("its gain", "rows/CPU s", Goal(ratio_min=4), **dict(reversed(inferred.items()))),
+            _line("the same labels", "%", Goal(value_min=100), p2pnet=same),
+        ]
+    return Results([*lines, _line("evaluate", "rows/CPU s", **dict(reversed(evaluated.items())))])
+
+
 def measure_all_rows(directory: Path, run: Run) -> Results:
     """All of Banking77, with a registered volunteer. llama.cpp scores the exported file."""
     rows, test = BANKING.rows("train", run), BANKING.rows("test", run)
@@ -137,7 +203,7 @@ def measure_all_rows(directory: Path, run: Run) -> Results:
         community.command("export", _ADAPTER, "--output", exported := directory / "tuned.gguf")
         server = community.peer("llama_cpp", "--chat", exported)
         server.send(questions=[text for text, _ in test], tokens=_LABEL_TOKENS)
-        right = community.evaluate(BANKING, test)
+        right, _ = community.evaluate(BANKING, test)
         replies = json.loads(server.line(_LONG_S))["replies"]
     lines = [
         _line("right replies", "%", Goal(value_min=92), p2pnet=right),
@@ -158,7 +224,7 @@ def measure_fields(directory: Path, run: Run) -> Results:
     length = "--reply-length", run.size(_FIELDS_TOKENS, 4)
     with _community(directory, run, cpus=2) as community:
         train_s = community.train(VIGGO, rows)
-        right = community.evaluate(VIGGO, test)
+        right, _ = community.evaluate(VIGGO, test)
         replies, _ = community.infer("smol", VIGGO, prompts, "--columns", VIGGO.input, *length)
     first_lines = [
         reply.removeprefix("Attributes:").strip().partition("\n")[0] for reply in replies
