@@ -33,6 +33,7 @@ def jobs(common: CommonOptions) -> None:
     advice: the one thing that would make a job in rounds faster, or ""
     scores: {"step", "loss", "accuracy"} on the --validate data; best: the best of them
     rollouts: only for grpo, its last rounds, as `train --json` prints them
+    model_digest: null with frozen weights, as in an adapter; `attach --json` computes it
     kept: steps whose weights `export --step` can read
     after, earlier_failure: only with `train --after`: that network's id, and a
         sentence if its job has failed, or else null
@@ -86,10 +87,11 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     An epoch's metrics omit steps that an earlier feeder sent. JSON: as for `p2pnet train`, with the
     events rollouts, validated, done or stopped.
     """
-    from p2pnet.cli.training import Progress, how_to_release
+    from p2pnet.cli.training import Progress, final_digest, how_to_release
     from p2pnet.client.callbacks import log_to
     from p2pnet.client.datasets import tokens_per_sample
     from p2pnet.client.network_handle import NetworkHandle
+    from p2pnet.log.jobs import begun
     from p2pnet.training.followed_jobs import follow
     from p2pnet.training.jobs import job_json
 
@@ -102,13 +104,17 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
             tokens = client.wait(tokens_per_sample(client.session, dataset))
             callbacks = [progress, *logs]
             client.wait(follow(handle, callbacks, progress.notice, sample_tokens=tokens))
-        job = job_json(client.wait(handle.status())) or {}
+        job = job_json(status := client.wait(handle.status())) or {}
+        digest, terms = job["model_digest"], begun(status.job.begin)
+        is_last_commit = status.committed_step == terms.after_step + terms.steps
+        if not digest and common.as_json and job["state"] == "done" and is_last_commit:
+            digest = final_digest(client, network, is_asked=True)
         release = how_to_release(client, network)
     text = f"Stopped after {job['step']} steps."
     if job["state"] == "done":
-        text = f"Done after {job['steps']} steps. Model digest {job['model_digest']}."
+        text = f"Done after {job['steps']} steps." + (f" Model digest {digest}." if digest else "")
         text += release and f"\n{release}"
-    event = {"event": job["state"], "steps": job["step"], "model_digest": job["model_digest"]}
+    event = {"event": job["state"], "steps": job["step"], "model_digest": digest}
     common.print(event, text)
 
 

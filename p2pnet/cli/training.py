@@ -277,7 +277,7 @@ def train(
             done = {
                 "event": "done",
                 "steps": network.status().committed_step,
-                "model_digest": _digest_of(client, network),
+                "model_digest": final_digest(client, network, is_asked=common.as_json),
             }
             release = how_to_release(client, network)
     lines = [f"Recovered from: {reason}" for reason in network.recoveries]
@@ -344,11 +344,16 @@ def _import_base(client: Client, path: Path) -> Network:
     return network
 
 
-def _digest_of(client: Client, network: Network) -> str | None:
-    """Returns the `model_digest`, or None if the owner does not let this user read the weights."""
-    from p2pnet.training.commits import logged_digest
+def final_digest(client: Client, network: Network, *, is_asked: bool) -> str | None:
+    """Returns the `model_digest`, or None if the owner does not let this user read the weights.
+
+    It is also None if frozen weights would have to be hashed, unless it `is_asked` for.
+    """
+    from p2pnet.training.commits import logged_digest, logs_digest
     from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS
 
+    if not (is_asked or logs_digest(network.graph)):
+        return None
     try:
         return client.wait(logged_digest(client.session, network.info)) or network.digest()
     except RefusedError as error:

@@ -113,10 +113,15 @@ async def _terms_then(session: Session, network: NetworkInfo, step: int) -> Trai
     return then
 
 
+def logs_digest(graph: CompiledGraph) -> bool:
+    """Whether a job's end has the model digest. Hashing a frozen base model would take long."""
+    return not any(node.param_shapes and graph.is_frozen(node.id) for node in graph.nodes)
+
+
 async def logged_digest(session: Session, network: NetworkInfo) -> str:
     """The model digest that a job which has just ended logged for the last commit; else "".
 
-    Computing it again would download and dequantize the whole model, also for a small adapter.
+    Computing it again would download the whole model.
 
     Raises:
         RefusedError: this user may not read the weights (code NO_ACCESS).

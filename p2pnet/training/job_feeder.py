@@ -43,6 +43,7 @@ from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob, sign_end, sign_exten
 from p2pnet.records.manifest import open_manifest
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.training import jobs
+from p2pnet.training.commits import logs_digest
 from p2pnet.training.evaluation import ErrorMetrics, evaluate
 from p2pnet.training.fact_check import end_after
 from p2pnet.training.feeder.drivers import RunProgress
@@ -208,9 +209,10 @@ class _JobFeeder:
             if (decided := end_after([*terms.facts.checks, check])) is None:
                 return check
             end = decided
-        end.model_digest = await digest_of(
-            network.session, network.info, commit.states, self._store
-        )
+        if logs_digest(await network.graph()):
+            end.model_digest = await digest_of(
+                network.session, network.info, commit.states, self._store
+            )
         return end
 
     async def _check_facts(self, step: int) -> log_pb2.FactCheck:

@@ -1,10 +1,11 @@
-"""A job's model digest is computed once, from the orchestrator's own disk."""
+"""A job's model digest is computed at most once, from the orchestrator's own disk."""
 
 from pathlib import Path
 from unittest import mock
 
 import pytest
 from job_swarm import FedSwarm, User, data, ended, submitted
+from objective_jobs import imported
 from round_jobs import ROUND, STEPS, start_job
 
 from p2pnet.client import release_checks
@@ -30,6 +31,16 @@ async def test_logged_digest_is_not_used_without_rounds(tmp_path: Path) -> None:
         await network.begin_job(data())
         assert (await ended(network))["model_digest"]
         assert await logged_digest(User(swarm).session, network.info) == ""
+
+
+@pytest.mark.medium
+async def test_an_adapters_job_does_not_hash_its_base(tmp_path: Path) -> None:
+    rows = [{"text": f"{number} is a number"} for number in range(4)]
+    with mock.patch.object(release_checks, "hash_states", side_effect=AssertionError):
+        async with imported(tmp_path, trusted="a") as (_, base):
+            tuned = await base.fine_tune(rows, adapter="r=2", epochs=1, batch_size=2)
+            job = await ended(tuned)
+    assert (job["state"], job["model_digest"]) == ("done", None)
 
 
 @pytest.mark.parametrize("large_bytes", [0, release_checks.LARGE_BYTES])
