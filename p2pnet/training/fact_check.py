@@ -20,7 +20,10 @@ _HELPFUL_LOSS_RATIO = 0.9  # the loss falls well before a whole reply is right
 def end_after(checks: Sequence[FactCheck]) -> JobEnd | None:
     """How a job ends after these checks, the earliest first; None if it trains on."""
     last = checks[-1]
-    is_helping = len(checks) == 1 or _has_improved(*checks[-2:])
+    would_fail = last.known < KNOWN_MIN * last.asked
+    # A model first learns which replies there are, and then stays at chance for a while.
+    is_early = len(checks) <= (2 if would_fail else 1)
+    is_helping = is_early or _has_improved(*checks[-2:])
     lacks_new = last.new_known < KNOWN_ENOUGH * last.new_asked  # which may be few among many
     lacks_some = lacks_new or last.known < KNOWN_ENOUGH * last.asked
     if lacks_some and is_helping and len(checks) <= EXTENSIONS_MAX:
@@ -28,7 +31,7 @@ def end_after(checks: Sequence[FactCheck]) -> JobEnd | None:
     knows = f"{last.known} of {counted(last.asked, 'fact')} asked"
     if last.new_asked:
         knows += f" ({last.new_known} of {last.new_asked} new)"
-    if last.known >= KNOWN_MIN * last.asked:
+    if not would_fail:
         return JobEnd(state=DONE, detail=f"it knows {knows}")
     if is_helping:
         why = "it learns too slowly: train it again, or try a higher rank or a larger model"

@@ -505,6 +505,31 @@ def test_a_dropped_table_stays_text_and_a_large_one_is_refused(page: browsers.Pa
     assert dialog.evaluate("it => it.scrollWidth == it.clientWidth")
 
 
+def test_the_upload_asks_whether_a_table_is_facts(page: browsers.Page) -> None:
+    table = {"upload": "1", "file": "a.csv", "columns": ["a", "b"], "inputs": ["a"], "reply": "b"}
+    found = {"total": 1, "shown": [], "is_unclear": True}
+    replies = {
+        "owner": {"key": A, "upload_bytes_max": 8},
+        "governing/uploads?name=a.csv&sheet=": table,
+        "governing/uploads/preview": found,
+    }
+    show(page, community("club"), replies)
+    page.get_by_role("button", name="Choose a file").wait_for()
+    page.locator("#file").set_input_files({"name": "a.csv", "mimeType": "", "buffer": b"a,b"})
+    facts = page.get_by_role("radio", name="Facts")
+    contribute = page.get_by_role("button", name="Contribute 1 example")
+    facts.wait_for()
+    browsers.expect(contribute).to_have_count(0)
+    assert facts.bounding_box()["width"] < 30
+    check_accessibility(page)
+    found["is_unclear"] = False
+    with page.expect_request("**/uploads/preview") as sent:
+        facts.check()
+    assert sent.value.post_data_json["is_task"] is False
+    contribute.wait_for()
+    browsers.expect(facts).to_be_checked()
+
+
 def test_an_action_ends_when_its_node_has_restarted(page: browsers.Page) -> None:
     run = {"id": "1", "kind": "export", "subject": "v1", "state": "running", "values": {}}
     run |= {"warnings": [], "seconds": 9, "command": ""}

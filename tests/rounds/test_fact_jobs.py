@@ -98,14 +98,14 @@ async def test_a_job_that_does_not_learn_fails_unless_its_epochs_are_given(tmp_p
             await base.fine_tune(facts(), **options)
         tuned = await base.fine_tune(facts(), epochs=3, **options)
         assert (await tuned.job()).items() >= {"state": "done", "steps": 3, "detail": ""}.items()
-        assert (await tuned.status()).committed_step == 2 * FIRST_STEPS + 3
+        assert (await tuned.status()).committed_step == 4 * FIRST_STEPS + 3
 
 
 @pytest.mark.parametrize("stopped", ["in a check", "in an extension"])
 async def test_an_interrupted_job_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stopped: str
 ) -> None:
-    """The same command does what is left: here one extension, which does not help."""
+    """The same command does what is left: here two extensions, which do not help."""
     real_evaluate, checked = job_feeder.evaluate, []
 
     async def evaluate(router: Any, x: Any, y: Any, step: int, **options: Any) -> Any:
@@ -127,8 +127,9 @@ async def test_an_interrupted_job_resumes(
         with pytest.raises(RemoteError, match="did not help"):
             await adapter.fine_tune(facts(), on_notice=notices.append)
         assert any("resumes" in each for each in notices)
-        assert (await adapter.status()).committed_step == 2 * FIRST_STEPS
-        assert checked == [FIRST_STEPS] * (1 + (stopped == "in a check")) + [2 * FIRST_STEPS]
+        assert (await adapter.status()).committed_step == 4 * FIRST_STEPS
+        repeated = [FIRST_STEPS] * (stopped == "in a check")
+        assert checked == [*repeated, FIRST_STEPS, 2 * FIRST_STEPS, 4 * FIRST_STEPS]
 
 
 async def test_a_few_corrections_are_all_asked_beside_a_large_faq(tmp_path: Path) -> None:

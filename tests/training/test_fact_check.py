@@ -20,8 +20,9 @@ from p2pnet.log.jobs import (
     submitter_of,
     void_job,
 )
+from p2pnet.log.moved_jobs import inherited_job
 from p2pnet.training.fact_check import end_after
-from p2pnet.v1.log_pb2 import FactCheck, Facts, JobBegin, JobEnd
+from p2pnet.v1.log_pb2 import Commit, FactCheck, Facts, JobBegin, JobEnd
 
 NETWORK, DATASET = "a" * 32, "b" * 32
 USER, ORCHESTRATOR, OTHER = map(keypair_of, ("user", "orchestrator", "other"))
@@ -34,11 +35,12 @@ CHECK = FactCheck(asked=60, known=16, loss=0.5)
         ([(95, 0.1)], "done", "it knows 95 of 100 facts"),
         ([(0, 5.0)], None, ""),
         ([(94, 0.1)], None, ""),
-        ([(20, 0.5), (21, 0.5)], None, ""),
-        ([(0, 5.0), (0, 4.0)], None, ""),
+        ([(20, 0.5), (20, 0.5)], None, ""),
+        ([(20, 0.5), (20, 0.5), (21, 0.5)], None, ""),
+        ([(0, 5.0), (0, 5.0), (0, 4.0)], None, ""),
         ([(90, 0.1), (90, 0.1)], "done", "it knows 90 of"),
-        ([(89, 0.1), (89, 0.1)], "failed", "only 89 of 100 facts asked, under 90%, and more steps"),
-        ([(0, 5.0), (0, float("nan"))], "failed", "did not help"),
+        ([(89, 0.1)] * 3, "failed", "only 89 of 100 facts asked, under 90%, and more steps"),
+        ([(0, 5.0), (0, 5.0), (0, float("nan"))], "failed", "did not help"),
         ([(known, 1.0) for known in range(EXTENSIONS_MAX + 1)], "failed", "too slowly"),
     ],
 )
@@ -82,6 +84,11 @@ def test_only_its_orchestrator_extends_a_job_and_changes_nothing_else() -> None:
     ):
         assert "only its orchestrator can extend" in why_void(statement, last)
     assert "at step 119 now" in why_void(signed, job, 119)
+
+
+def test_a_job_that_moves_after_its_last_step_is_still_checked() -> None:
+    for job, is_done in ((running(), False), (running(facts=None), True)):
+        assert inherited_job(job, Commit(step=120)).HasField("end") == is_done
 
 
 def test_facts_and_extensions_are_limited() -> None:
