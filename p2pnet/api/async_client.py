@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -59,6 +59,8 @@ class ModelSettings(TypedDict, total=False):
     """Training settings for a `torch.nn.Module`, as keys of a spec (docs/swarm/torch_models.md).
 
     With `fuse`, which is the default, cheap operations share the host of the preceding layer.
+    `blocks` instead names the submodules that each begin a group, as local learning needs.
+    `target_shape` is that of one sample's target, if the loss does not imply it.
     """
 
     micro_batches: int
@@ -76,6 +78,8 @@ class ModelSettings(TypedDict, total=False):
     learning: str
     head: str
     fuse: bool
+    blocks: Sequence[str]
+    target_shape: Sequence[int]
     trainable: bool
 
 
@@ -225,7 +229,7 @@ class AsyncClient(Governance, ModelImporter):
         model: str | Path | Mapping[str, Any] | nn.Module,
         *,
         name: str | None = None,
-        loss: str | Mapping[str, Any] | nn.Module = "CrossEntropyLoss",
+        loss: str | Mapping[str, Any] | Callable[..., Any] = "CrossEntropyLoss",
         optimizer: str | Mapping[str, Any] | Optimizer | None = None,
         input_shape: Sequence[int] | Mapping[str, Sequence[int]] | None = None,
         seed: int = 0,
@@ -245,13 +249,14 @@ class AsyncClient(Governance, ModelImporter):
         """Submits a network and waits until it is placed on hosts.
 
         Args:
-            model: the path of a spec, a spec as a dict, or a traceable `torch.nn.Module`, whose
+            model: the path of a spec, a spec as a dict, or a `torch.nn.Module`, whose
                 weights are uploaded too. The arguments from `loss` to `cut_every`, and `settings`,
                 apply only to modules, except for `check`, which also replaces a spec's.
             name: defaults to the spec's name, or to the module's class name in lower case.
-            loss: a type name, a mapping with `type` and torch's settings, or a torch loss.
-            optimizer: in the same forms as `loss`; by default Adam with a learning rate of 0.001.
-                A torch optimizer keeps its parameters, groups and state.
+            loss: a type name, a mapping with `type` and torch's settings, or any function of the
+                forward's result and the target.
+            optimizer: a type name, such a mapping, or a torch optimizer; by default Adam with a
+                learning rate of 0.001. A torch optimizer keeps its parameters, groups and state.
             input_shape: the shape of one sample, if the first layer does not imply it. For several
                 inputs, a mapping by the forward's argument names.
             seed: the network's random seed, as in a spec.

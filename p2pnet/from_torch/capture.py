@@ -32,7 +32,6 @@ from p2pnet.from_torch.trial import failure, line_of, users_line
 from p2pnet.graph.catalogue.config import LENGTH_MAX
 from p2pnet.graph.catalogue.operator_graphs import HOST_ARGUMENTS, leaves
 from p2pnet.graph.catalogue.operators import IN_PLACE, ITEM, OPERATORS
-from p2pnet.vnode.layers.operator_graph import overload_of
 
 ROOT = "root"  # the attribute of an exported wrapper that holds the user's module
 _COPIES = ("alias", "clone", "lift_fresh", "lift_fresh_copy", "resolve_conj", "resolve_neg")
@@ -217,12 +216,11 @@ class _Reader:
         op = _op_like(node, name, mapped(named, self._value))
         if any(not isinstance(length, int) for length in op.dims):
             raise op.refusal(_DEPENDS_ON_VALUES)
+        if name == ITEM and op.args["self"].name == "lstm.input" and op.args["index"]:
+            op.shape = op.args["self"].args["hx"][op.args["index"] - 1].shape  # see `Traceable`
         if op.function == "detach_":
             return self._detached(first)
         schema = getattr(node.target, "_schema", None)
-        if (out := kwargs.get("out")) is not None:
-            self._assign(out, self._add(replace(op, name=_without_out(op))), op)
-            return out  # type: ignore[no-any-return]
         if schema is not None and schema.is_mutable and isinstance(first, _Variable):
             self._assign(first, self._pure(op), op)
             return first
@@ -305,15 +303,6 @@ def _written(base: Op, view: Op, value: Op) -> Op:
         same = value.shape == base.shape
         return value.then(ALIAS) if same else value.then(RESHAPE, base.dims, shape=[*base.dims])
     return replace(value.then(_STALE_VIEW), shape=base.shape)
-
-
-def _without_out(op: Op) -> str:
-    """The overload that returns what an operator writes to `out`."""
-    overloads = sorted(name for name in OPERATORS if name.startswith(f"{op.function}."))
-    for name in reversed(overloads):  # Tensor before Scalar
-        if op.args.keys() == {each.name for each in overload_of(name)._schema.arguments}:
-            return name
-    return op.name
 
 
 def _bound(target: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, Any]:

@@ -38,7 +38,7 @@ class Stored:
     is_updated: bool = False
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, repr=False, slots=True)  # a repr would print all that it depends on
 class Op:
     """A call of an ATen operator, or a source.
 

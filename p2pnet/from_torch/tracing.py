@@ -29,7 +29,8 @@ class Traceable(TorchFunctionMode):
     """The context in which an exported wrapper calls the user's code.
 
     It computes constants whose values Python reads, as in `torch.arange(2, x.ndim).tolist()`. It
-    also replaces `tensor.data`, of which torch.export loses track, by `detach()`.
+    also replaces `tensor.data`, of which torch.export loses track, by `detach()`, and `out=` by a
+    copy.
     """
 
     def __init__(self) -> None:
@@ -41,6 +42,14 @@ class Traceable(TorchFunctionMode):
         kwargs, name = kwargs or {}, getattr(func, "__name__", "")
         if getattr(getattr(func, "__self__", None), "__name__", "") == "data":
             return args[0].detach() if len(args) == 1 else args[0].detach().copy_(args[1])
+        if isinstance(out := kwargs.get("out"), Tensor):
+            return out.copy_(func(*args, **{key: kwargs[key] for key in kwargs if key != "out"}))
+        if name == "lstm" and isinstance(args[1], tuple | list):
+            # torch 2.6 traces the last states with one dimension too many.
+            output, *states = func(*args, **kwargs)
+            return output, *(
+                new.reshape(old.shape) for new, old in zip(states, args[1], strict=True)
+            )
         tensors = [each for each in leaves((args, kwargs)) if isinstance(each, Tensor)]
         if not all(map(self._is_constant, tensors)) or any(w in name for w in _NOT_CONSTANT):
             return func(*args, **kwargs)
@@ -72,13 +81,13 @@ def _item(compute: Callable[[], Any], at: int) -> Any:
 def exportable(wrapper: nn.Module) -> Iterator[None]:
     """Turns off those of torch's shortcuts and checks that read values, and export's messages."""
     with ExitStack() as stack:
+        stack.enter_context(warnings.catch_warnings(action="ignore"))
         fast_path = torch.backends.mha.get_fastpath_enabled()
         stack.callback(torch.backends.mha.set_fastpath_enabled, fast_path)
         torch.backends.mha.set_fastpath_enabled(False)
         stack.enter_context(without_validation())
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable(logging.ERROR)
-        stack.enter_context(warnings.catch_warnings(action="ignore"))
         stack.enter_context(redirect_stderr(io.StringIO()))
         stack.enter_context(torch.enable_grad())
         for module in wrapper.modules():
