@@ -7,6 +7,7 @@ network's dtype. A language model that takes whole samples takes them in any wid
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import numpy as np
@@ -42,7 +43,7 @@ def fit(graph: CompiledGraph, x: Array, y: Array) -> tuple[Array, Array]:
         if holds_text(str(x.dtype), x.shape[1:]):
             x, y = sequences(graph, x, y)
         x = fit_input(graph, next(iter(graph.inputs)), x)
-    y = fit_targets(y, graph.target.shape, graph.target.dtype)
+    y = fit_targets(_for_own_loss(graph, y), graph.target.shape, graph.target.dtype)
     _check_batch(graph, TARGET, y)
     _check_classes(graph, y)
     return x, y
@@ -65,7 +66,7 @@ def fitted(graph: CompiledGraph, name: str, array: Array, *, any_length: bool = 
     Raises:
         UsageError: with the expected form.
     """
-    array = np.asarray(array)
+    array = _for_own_loss(graph, np.asarray(array)) if name == TARGET else np.asarray(array)
     if any_length:
         _check_token_array(graph, name, array)
     else:
@@ -78,6 +79,18 @@ def fitted(graph: CompiledGraph, name: str, array: Array, *, any_length: bool = 
         raise UsageError(
             f"{name} has values beyond the range of {dtype}: scale them down"
         ) from None
+
+
+def _for_own_loss(graph: CompiledGraph, y: Array) -> Array:
+    """Adapts targets to a user's own loss, whose target's form was found by trial."""
+    wanted = graph.target
+    if graph.loss.type != OPERATOR_LOSS or not y.ndim:
+        return y
+    if graph.ignores_target:
+        return np.zeros((len(y), *wanted.shape), wanted.dtype)
+    if wanted.shape == (math.prod(y.shape[1:]),):  # the loss flattens it
+        y = y.reshape(len(y), *wanted.shape)
+    return y.astype(wanted.dtype) if y.dtype.kind in "iub" else y
 
 
 def check_learnable(y: Array | TokenView) -> None:
@@ -106,8 +119,10 @@ def _check_batch(graph: CompiledGraph, name: str, array: Array) -> None:
             f"{name} must be {spec.dtype}, samples first, not {array.dtype.name}{list(array.shape)}"
         )
     if array.shape[1:] != spec.shape:
+        is_guessed = name == TARGET and graph.loss.type == OPERATOR_LOSS
+        advice = ": if your loss takes that, submit it with target_shape=" if is_guessed else ""
         raise UsageError(
-            f"{name} must be {list(spec.shape)} per sample, not {list(array.shape[1:])}"
+            f"{name} must be {list(spec.shape)} per sample, not {list(array.shape[1:])}{advice}"
         )
 
 

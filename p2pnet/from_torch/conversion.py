@@ -15,7 +15,7 @@ from p2pnet.from_torch.models import check_parameters, spec_and_loss, states_of,
 from p2pnet.from_torch.random_batches import Batch
 from p2pnet.from_torch.reference import Reference, check_no_gradient_hooks, keeping_state
 from p2pnet.from_torch.torch_optimizer import read_optimizer
-from p2pnet.from_torch.trial import training_copy, without_validation
+from p2pnet.from_torch.trial import training_copy, without_validation, zeros_for
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.settings import TARGET
@@ -71,6 +71,8 @@ def _call(
     """The module's loss in training, and otherwise the output that the network should have."""
     inputs = {name: batch[name] for name in graph.inputs}
     target = batch[TARGET]
+    if graph.ignores_target:
+        target = zeros_for({TARGET: loss.target}, len(target))[TARGET]
     with without_validation():
         result = module(**inputs) if len(inputs) > 1 else module(*inputs.values())
         if not trains:

@@ -7,6 +7,7 @@ concatenated, and the loss takes them apart again.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass, replace
@@ -164,26 +165,26 @@ def torchs_loss(described: Mapping[str, Any]) -> nn.Module | None:
 
 
 def _with_target(function: Function, trial: Trial, target_shape: Any, may_take_all: bool) -> Loss:
-    """Tries the usual targets, until the loss returns a number."""
-    errors = []
+    """Tries the usual targets, until the loss accepts one."""
+    errors: list[str] = []
+
+    def accepts(loss: Loss) -> bool:
+        try:
+            with warnings.catch_warnings(action="ignore"):  # of broadcasting a wrong target
+                loss_in_trial(loss, trial)
+        except Exception as error:  # of the user's code
+            errors.append(f"{loss.target.dtype}{list(loss.target.shape)}: {failure(error)}")
+            return False
+        return True
+
     has_prediction = not may_take_all or hasattr(trial.result, "to_tuple")
     for takes_all in (*[True] * may_take_all, *[False] * has_prediction):
-        outputs = Loss(takes_all=takes_all).outputs(trial.result)
-        if not outputs:
-            raise SpecError("the forward returns no tensor: return one, or a tuple or dict of them")
-        with suppress(Exception):  # a loss that ignores y gets the smallest
-            if target_shape is None and function(trial.result, None).ndim == 0:  # type: ignore[arg-type]
-                return Loss(None, function, _NUMBER, takes_all=True)
-        for target in _targets(outputs, trial, target_shape):
-            loss = Loss(None, function, target, takes_all)
-            try:
-                value = loss_in_trial(loss, trial)
-            except Exception as error:
-                errors.append(f"{target.dtype}{list(target.shape)}: {failure(error)}")
-                continue
-            if isinstance(value, Tensor) and value.numel() == 1 and value.is_floating_point():
-                return loss
-            raise SpecError("the loss must return one number for a batch, such as a mean or a sum")
+        loss = Loss(None, function, takes_all=takes_all)
+        if (found := next(_accepted(loss, trial, target_shape, accepts), None)) is not None:
+            value = loss_in_trial(found, trial)
+            if not (isinstance(value, Tensor) and value.numel() == 1 and value.is_floating_point()):
+                raise SpecError("the loss must return one number for a batch, such as a mean")
+            return found
     advice = "" if target_shape is not None else "; if y has another shape, pass target_shape=..."
     raise SpecError(f"the loss fails for a target of {errors[-1]}{advice}")
 
@@ -197,18 +198,34 @@ def loss_in_trial(loss: Loss, trial: Trial) -> Any:
         return loss.function(loss.taken(trial.result), target)
 
 
-def _targets(outputs: Sequence[Tensor], trial: Trial, given: Any) -> Iterator[TensorSpec]:
-    """Labels for the first output's classes, or else the shape of an output or an input."""
+def _accepted(
+    loss: Loss, trial: Trial, target_shape: Any, accepts: Callable[[Loss], bool]
+) -> Iterator[Loss]:
+    """Yields the loss with each target that it accepts, the likeliest first.
+
+    Broadcasting lets many losses accept labels' shape by accident. So labels come first only if
+    they must be integers, and otherwise after the shapes of the outputs.
+    """
+    if not (outputs := loss.outputs(trial.result)):
+        raise SpecError("the forward returns no tensor: return one, or a tuple or dict of them")
     samples, shapes = trial.sizes[0], []
     for rows, *rest in (each.shape for each in outputs if each.ndim):
         if not rows % samples:
             shapes.append((*rest,) if rows == samples else (rows // samples, *rest))
     first = next(iter(shapes), ())
     labels = [first[1:]] * (first[:1] > (1,)) + [first[:-1]] * (first[-1:] > (1,))
-    others = [spec.shape for spec in trial.inputs.values()]
-    tried = [*labels, *shapes, *others, ()] if given is None else [plain_shape(given)]
+    tried = [*shapes, *labels, *(spec.shape for spec in trial.inputs.values()), ()]
+    if target_shape is not None:
+        labels, tried = [], [plain_shape(target_shape)]
+
+    def with_both_dtypes(shape: tuple[int, ...]) -> list[Loss]:
+        return [replace(loss, target=TensorSpec(shape, each)) for each in (DTYPE, INTEGER_DTYPE)]
+
+    for numbers, integers in map(with_both_dtypes, labels):
+        if accepts(integers) and not accepts(numbers):
+            yield integers
     for shape in dict.fromkeys(tried):
-        yield from (TensorSpec(shape, DTYPE), TensorSpec(shape, INTEGER_DTYPE))
+        yield from filter(accepts, with_both_dtypes(shape))
 
 
 # Several outputs
@@ -305,6 +322,8 @@ def loss_node(loss: Loss, trial: Trial, output: Op) -> dict[str, Any]:
     except SpecError as error:
         raise SpecError(f"the loss: {str(error).replace(' in the forward', '', 1)}") from None
     used = {op.args["name"]: op for op in forward.ops if op.name == INPUT}
+    if TARGET not in used:  # any data will do, so send the least
+        specs[TARGET] = _NUMBER
     inputs = [
         used.get(name) or Op(INPUT, {}, (Batch(), *spec.shape), getattr(torch, spec.dtype))
         for name, spec in specs.items()
@@ -317,7 +336,7 @@ def loss_node(loss: Loss, trial: Trial, output: Op) -> dict[str, Any]:
     ]
     ops = [op for op in forward.ops if op.name != INPUT]
     program = write_program("the loss", inputs, ops, is_loss=True, outputs=described)
-    config = {"program": program, "class_dim": 0 if parts else _class_dim(output, loss.target)}
+    config = {"program": program, "class_dim": 0 if parts else _class_dim(output, specs[TARGET])}
     return {"type": OPERATOR_LOSS, "config": config}
 
 

@@ -26,7 +26,12 @@ from p2pnet.graph.catalogue.components import (
 )
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, find_optimizer
-from p2pnet.graph.catalogue.operator_graphs import OPERATOR_GRAPH, mixes_samples, program_of
+from p2pnet.graph.catalogue.operator_graphs import (
+    OPERATOR_GRAPH,
+    OPERATOR_LOSS,
+    mixes_samples,
+    program_of,
+)
 from p2pnet.graph.catalogue.shapes import Shape, as_int
 from p2pnet.graph.settings import (
     CHAIN,
@@ -144,6 +149,11 @@ class CompiledGraph(Settings):
     def class_dim(self) -> int:
         """The output's dimension with the target's classes: 1 or -1; 0 if it has none."""
         return as_int(self.loss.config.get("class_dim", 0))
+
+    @cached_property
+    def ignores_target(self) -> bool:
+        """Whether its loss needs only the output, as when a model computes its own."""
+        return self.loss.type == OPERATOR_LOSS and not program_of(self.loss.config).uses(1)
 
     @cached_property
     def mixes_samples(self) -> bool:

@@ -144,6 +144,8 @@ def _head_loss(graph: CompiledGraph) -> tuple[dict[str, object], Shape]:
     if loss.type != OPERATOR_LOSS:
         inherited = [key for key in ("label_smoothing", "class_dim") if key in loss.config]
         return {"loss": loss.type, **{key: loss.config[key] for key in inherited}}, prediction
+    if graph.ignores_target:
+        raise SpecError("learning: local needs a target for its heads, but the loss ignores y")
     if graph.target.dtype == DTYPE:
         return {"loss": "MSELoss"}, graph.target.shape or (1,)
     prediction = next((each.shape for each in program_of(loss.config).outputs), prediction)

@@ -6,13 +6,15 @@ import copy
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
 from own_code import VAE, FocalLoss, classifier, evidence_loss
 from torch import Tensor, nn
 
-from p2pnet.errors import SpecError
+from p2pnet.data.fitting import fitted
+from p2pnet.errors import SpecError, UsageError
 from p2pnet.from_torch.conversion import convert
 from p2pnet.from_torch.models import torch_names
 from p2pnet.graph.compiled import CompiledGraph
@@ -170,6 +172,20 @@ def test_loss_trains_as_in_torch(loss: Any, target: object, class_dim: int) -> N
     graph = trains_alike(nn.Sequential(classifier(), nn.Sigmoid()), loss)
     assert ((graph.target.shape, graph.target.dtype), graph.class_dim) == (target, class_dim)
     assert not is_splittable(graph)
+
+
+def test_target_is_not_one_that_only_broadcasts() -> None:
+    graph, _ = converted(
+        nn.Conv2d(1, 1, 1), lambda out, y: (out - y).abs().mean(), input_shape=(1, 4, 4)
+    )
+    assert graph.target.shape == (1, 4, 4)
+    with pytest.raises(UsageError, match=r"not \[2\]: .* submit it with target_shape="):
+        fitted(graph, "y", np.zeros((3, 2), np.float32))
+
+
+def test_loss_that_ignores_the_target_takes_any() -> None:
+    graph, _ = converted(Around(lambda m, x: m.a(x).square().mean()), lambda out, y: out)
+    assert fitted(graph, "y", np.ones((3, 9, 9), np.int64)).tolist() == [0, 0, 0]
 
 
 def test_outputs_need_not_have_the_batch_or_a_gradient() -> None:

@@ -158,6 +158,10 @@ class Program:
         """The size of the buffers that a pass changes."""
         return sum(math.prod(each.shape) for each in self.tensors if each.name in self.updates)
 
+    def uses(self, number: int) -> bool:
+        """Whether a step takes this value."""
+        return any(Value(number) in leaves(step.arguments) for step in self.steps)
+
     def of_kind(self, kind: str) -> list[Declared]:
         return [tensor for tensor in self.tensors if tensor.kind == kind]
 
