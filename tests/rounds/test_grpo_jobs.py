@@ -26,6 +26,17 @@ from p2pnet.training.audit import audit
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize(("nodes", "trusted"), [("a", ""), ("abc", ""), ("abc", "a")])
+async def test_by_default_each_step_has_fresh_replies(
+    tmp_path: Path, nodes: str, trusted: str
+) -> None:
+    async with imported(tmp_path, nodes, trusted=trusted) as (_, base):
+        adapter = await base.fine_tune(prompts(range(12)), epochs=1, **GRPO)
+        rounds = (await adapter.status()).job.rollouts
+    assert [(each.step, each.groups) for each in rounds] == [(step, 2) for step in range(1, 7)]
+
+
 @pytest.mark.more
 async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
     options = {**GRPO, "validation": prompts(range(90, 98)), "keep": "best", "resume": True}

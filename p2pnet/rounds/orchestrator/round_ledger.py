@@ -35,7 +35,7 @@ from p2pnet.rounds.algorithm.update_weights import targets_of
 from p2pnet.rounds.planning.job_view import JobView
 from p2pnet.rounds.planning.round_plan import RoundPlan
 from p2pnet.rounds.planning.round_planner import MEASURED_MAX, Assignments, assign
-from p2pnet.rounds.planning.round_sizes import GRPO_WASTE_SHARE, Conditions, Workload
+from p2pnet.rounds.planning.round_sizes import Conditions, Workload
 from p2pnet.rounds.planning.sample_shares import BATCH_FACTOR_MAX, Speeds
 from p2pnet.v1 import log_pb2, pnode_pb2
 
@@ -63,7 +63,7 @@ class RoundLedger(ABC):
         self._lr, self._keeps_work = lr, keeps_work
         self._work = Workload.of(graph, self._batch_size, int(job.begin.steps) * self._batch_size)
         if job.begin.objective.kind == GRPO:
-            self._work = replace(self._work, waste_share=GRPO_WASTE_SHARE)
+            self._work = replace(self._work, is_on_policy=True)
         self._plan: RoundPlan | None = None
         self._measured_batch = 0.0  # of the last round that has ended
         self._mean_tokens = 1.0  # of a sample

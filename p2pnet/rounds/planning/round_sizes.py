@@ -41,9 +41,8 @@ ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round 
 DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
 # Against rounds of one step, an adapter's inner loops waste this share of what `_waste` expects. In
-# jobs of 50 steps, `benchmarks.community.adapter_loss` finds almost no waste. The share for GRPO,
-# whose replies age during a round, is a guess.
-ADAPTER_WASTE_SHARE, GRPO_WASTE_SHARE = 0.03, 0.2
+# jobs of 50 steps, `benchmarks.community.adapter_loss` finds almost no waste.
+ADAPTER_WASTE_SHARE = 0.03
 # Changing the kind of round discards the outer optimizer's state. That costs more on the way to
 # gradients, since inner loops reset AdamW's moments anyway.
 TO_LOOPS_GAIN_MIN, TO_GRADIENTS_GAIN_MIN = 1.1, 1.5
@@ -115,7 +114,8 @@ class Workload:
         usual_speed: samples per second at `batch_size`, until a speed is measured.
         is_divided: the trainers share one batch, however long the job is.
         has_gradients: rounds of one step are possible, in which they share one batch too.
-        waste_share: how much of the expected waste counts against longer rounds.
+        is_on_policy: it learns from replies of the round's starting weights, so each step needs a
+            round of its own.
         delta_bytes: see `sent_delta_bytes`.
     """
 
@@ -129,7 +129,7 @@ class Workload:
     usual_speed: float = 1.0
     is_divided: bool = False
     has_gradients: bool = False
-    waste_share: float = ADAPTER_WASTE_SHARE
+    is_on_policy: bool = False
     step_cost_s_max: float = math.inf
     delta_bytes: float = DELTA_BYTES
 
@@ -241,14 +241,16 @@ def choose(
     loops = _best(work, given, measured_batch, uses_all=is_fixed)
     if is_fixed:
         return replace(loops, is_gradient=work.has_gradients)
-    if not (work.has_gradients and given.has_aggregator):
+    if not (work.has_gradients and (given.has_aggregator or work.is_on_policy)):
         return loops
 
     slots = min(work.slots, work.batch_size)
     one_batch = replace(work, steps=1, in_step_max=work.batch_size, slots=slots, is_divided=True)
     gradients = replace(_best(one_batch, given, measured_batch, uses_all=False), is_gradient=True)
+    if work.is_on_policy:
+        return gradients
     expected_waste = (1 + _waste(work, loops)) / (1 + _waste(work, gradients)) - 1
-    loops_s = loops.seconds * (1 + work.waste_share * expected_waste)
+    loops_s = loops.seconds * (1 + ADAPTER_WASTE_SHARE * expected_waste)
     gain_min = {None: 1.0, False: TO_GRADIENTS_GAIN_MIN, True: 1 / TO_LOOPS_GAIN_MIN}[was_gradient]
     return gradients if loops_s > gain_min * gradients.seconds else loops
 
