@@ -33,6 +33,7 @@ def jobs(common: CommonOptions) -> None:
     advice: the one thing that would make a job in rounds faster, or ""
     scores: {"step", "loss", "accuracy"} on the --validate data; best: the best of them
     rollouts: only for grpo, its last rounds, as `train --json` prints them
+    reward_gain: likewise: by how much the reward of greedy replies has risen; null until done
     model_digest: null with frozen weights, as in an adapter; `attach --json` computes it
     kept: steps whose weights `export --step` can read
     after, earlier_failure: only with `train --after`: that network's id, and a
@@ -94,6 +95,7 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     from p2pnet.log.jobs import begun
     from p2pnet.training.followed_jobs import follow
     from p2pnet.training.jobs import job_json
+    from p2pnet.training.reward_check import has_not_improved
 
     logs = [log_to(log)] if log else []
     with common.connect() as client:
@@ -111,7 +113,9 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
             digest = final_digest(client, network, is_asked=True)
         release = how_to_release(client, network)
     text = f"Stopped after {job['step']} steps."
-    if job["state"] == "done":
+    if has_not_improved(job):
+        text = f"Ended after {job['steps']} steps, without improving the model."
+    elif job["state"] == "done":
         text = f"Done after {job['steps']} steps." + (f" Model digest {digest}." if digest else "")
         text += release and f"\n{release}"
     event = {"event": job["state"], "steps": job["step"], "model_digest": digest}

@@ -227,11 +227,13 @@ def train(
     {"event": "rollouts", "step", "reward", "reply_length", "without_signal", "cut_off"}:
         after each round of grpo, whose epochs and validations have "reward" too
     {"event": "done", "steps", "model_digest"}: model_digest is null if you may not read
-        the weights; with --adapter also "network", the adapter's name
+        the weights; with --adapter also "network", the adapter's name; after grpo also
+        "reward_gain", as in `jobs`
     {"network", "steps"}: all that --detach prints, with "seconds_left" if it has an estimate
     """
     from p2pnet.training.data.training_data import TrainingData
     from p2pnet.training.fine_tuning import FineTuning
+    from p2pnet.training.reward_check import has_not_improved
 
     if validation_refs:
         options["validation"] = TrainingData(validation_refs, max_length=max_length, held_out=True)
@@ -280,11 +282,18 @@ def train(
                 "model_digest": final_digest(client, network, is_asked=common.as_json),
             }
             release = how_to_release(client, network)
+            job = network.job() if options.get("objective") else None
     lines = [f"Recovered from: {reason}" for reason in network.recoveries]
     digest = done["model_digest"]
-    lines += [f"Done after step {done['steps']}." + (f" Model digest {digest}." if digest else "")]
     if adapter:
         done["network"] = name
+    if job and "reward_gain" in job:
+        done["reward_gain"] = job["reward_gain"]
+    if has_not_improved(job):
+        lines += [f"Ended after step {done['steps']}, without improving the model."]
+        common.print(done, lines)
+        return
+    lines += [f"Done after step {done['steps']}." + (f" Model digest {digest}." if digest else "")]
     if release:
         lines += [f"{name} is trained. {release}"]
     elif adapter:

@@ -59,6 +59,7 @@ class Job(TypedDict):
     earlier_failure: NotRequired[str | None]
     rehearsal: NotRequired[int]
     rollouts: NotRequired[list[dict[str, Any]]]
+    reward_gain: NotRequired[float | None]
 
 
 class Counts(TypedDict):

@@ -10,7 +10,8 @@ What hosts and orchestrators do for it is in `p2pnet.rounds`, `p2pnet.vnode.trai
 3. `jobs` starts a job that outlives its command, and `followed_jobs` shows its progress. `runs`
    starts one that the user's program feeds.
 4. `loop` runs the epochs by a `strategy`: step by step through the `feeder`, or in rounds.
-   `fact_check` decides whether a job on facts trains on.
+   `fact_check` decides whether a job on facts trains on, and `reward_check` whether GRPO has
+   improved a model.
 5. `evaluation` scores held-out data, and `tasks` the rows of a table. `quality` makes the data to
    rehearse, and compares two models' replies. `audit` replays commits.
 """

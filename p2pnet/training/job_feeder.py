@@ -49,6 +49,7 @@ from p2pnet.training.fact_check import end_after
 from p2pnet.training.feeder.drivers import RunProgress
 from p2pnet.training.job_queue import wait_for_turn
 from p2pnet.training.loop import TrainingLoop
+from p2pnet.training.reward_check import checked_prompts, describe_change
 from p2pnet.training.strategy import fetch_job_data, fit_job_data
 from p2pnet.training.strategy_choice import strategy_of
 from p2pnet.v1 import log_pb2
@@ -209,6 +210,10 @@ class _JobFeeder:
             if (decided := end_after([*terms.facts.checks, check])) is None:
                 return check
             end = decided
+        elif terms.HasField("start_score"):
+            data = await fetch_job_data(network, terms.validation or terms.dataset)
+            end.score.CopyFrom(await self._score(checked_prompts(terms, data), int(commit.step)))
+            end.detail = describe_change(terms, end.score)
         if logs_digest(await network.graph()):
             end.model_digest = await digest_of(
                 network.session, network.info, commit.states, self._store

@@ -210,7 +210,7 @@ def reward_terms(reward: str | Sequence[str] | None, length: int | None) -> log_
 
 def begin_timeout_s(terms: log_pb2.JobBegin) -> float:
     """How long `begin` may take. Asking the starting model has a deadline for each sample."""
-    is_scored = terms.objective.kind == DPO and terms.validation
+    is_scored = terms.objective.kind == GRPO or (terms.objective.kind == DPO and terms.validation)
     return math.inf if is_scored or terms.HasField("rehearsal") else CALL_TIMEOUT_S
 
 
@@ -223,7 +223,7 @@ async def begin(
         UsageError: another job is training the network, or this user lacks permission.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
-    from p2pnet.training.objective_validation import score_reference
+    from p2pnet.training.objective_validation import score_reference, score_start
     from p2pnet.training.quality.rehearsal_data import rehearsal_dataset
 
     status = await session.status(network)
@@ -271,6 +271,8 @@ async def begin(
         )
     if terms.objective.kind == DPO:
         await score_reference(session, network, status, terms)
+    elif terms.objective.kind == GRPO:
+        await score_start(session, network, status, terms)
     if terms.HasField("rehearsal"):
         terms.rehearsal.dataset = await rehearsal_dataset(session, network, key, terms)
         await check_job_fits(session, status, graph, terms, await pack_tokens())  # maybe longer now
@@ -412,7 +414,8 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     is_over = job.HasField("end") and not is_run
     active_state = RUNNING if status.state == "training" else INTERRUPTED if is_run else WAITING
     scores = [with_reward(score_json(score, graph), begin) for score in job.scores]
-    rollouts = {"rollouts": list(map(rollouts_json, job.rollouts))}
+    gain = begin.start_score.loss - job.end.score.loss if job.end.HasField("score") else None
+    rewards = {"rollouts": list(map(rollouts_json, job.rollouts)), "reward_gain": gain}
     best = best_of(job.scores)
     steps = int(begin.steps) if begin.steps < STEPS_MAX else None
     return {
@@ -434,7 +437,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "kept": list(map(int, job.kept)),
         **({"after": begin.after.network_id} if begin.HasField("after") else {}),
         **({"rehearsal": begin.rehearsal.per_step} if begin.HasField("rehearsal") else {}),
-        **(rollouts if begin.objective.kind == GRPO else {}),
+        **(rewards if begin.objective.kind == GRPO else {}),
     }
 
 

@@ -6,6 +6,7 @@ import logging
 
 import numpy as np
 
+from p2pnet.base.text import counted
 from p2pnet.client import datasets
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.scoring import SampleScorer
@@ -18,6 +19,7 @@ from p2pnet.language.objectives.dpo import metrics_of
 from p2pnet.language.objectives.packs import inputs_and_targets
 from p2pnet.log.jobs import GRPO, begun
 from p2pnet.training.evaluation import SampleLosses
+from p2pnet.training.reward_check import checked_prompts
 from p2pnet.training.reward_evaluation import score_replies
 from p2pnet.v1 import log_pb2, orchestrator_pb2
 
@@ -74,6 +76,25 @@ async def score_reference(
         x, y, _ = await datasets.download(session, dataset, holders)
         router = InferenceRouter(session, network, from_json(status.graph))
         odds.extend((await _log_odds(router, x, y, int(job.after_step))).tolist())
+
+
+async def score_start(
+    session: Session,
+    network: NetworkInfo,
+    status: orchestrator_pb2.StatusReply,
+    job: log_pb2.JobBegin,
+) -> None:
+    """Adds `start_score` to a GRPO job, before it begins and the weights change."""
+    if job.done:
+        if (interrupted := begun(status.job.begin)).HasField("start_score"):
+            job.start_score.CopyFrom(interrupted.start_score)
+        return
+    dataset, holders = await datasets.existing(session, job.validation or job.dataset)
+    x, y, _ = checked_prompts(job, await datasets.download(session, dataset, holders))
+    logger.warning("scoring the replies to %s before the job", counted(len(y), "prompt"))
+    router = InferenceRouter(session, network, from_json(status.graph))
+    found = await score_replies(session, job.objective, router, x, y, int(job.after_step))
+    job.start_score.CopyFrom(found.score)
 
 
 async def _log_odds(router: InferenceRouter, x: Array, y: Array, step: int) -> Array:

@@ -22,6 +22,7 @@ from p2pnet.rounds import rounds as round_rules
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
 from p2pnet.rounds.algorithm.outer_step import apply_outer_step
 from p2pnet.training.audit import audit
+from p2pnet.training.reward_check import has_not_improved
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -37,10 +38,24 @@ async def test_by_default_each_step_has_fresh_replies(
     assert [(each.step, each.groups) for each in rounds] == [(step, 2) for step in range(1, 7)]
 
 
+@pytest.mark.medium
+async def test_a_job_that_does_not_improve_the_model_says_so(tmp_path: Path) -> None:
+    notices: list[str] = []
+    async with imported(tmp_path) as (_, base):
+        adapter = await base.adapter(2, lr=0.0, rounds="auto")
+        before = await adapter.evaluate(prompts(range(4)), reward=GRPO["reward"], reply_length=2)
+        await adapter.train(prompts(range(4)), **GRPO, on_notice=notices.append)
+        job = await adapter.job()
+    assert job["reward_gain"] == 0
+    assert has_not_improved(job)
+    reward = f"{before['reward']:.2f}"
+    assert f"on 4 prompts was {reward} before the job, and is {reward} now" in notices[-1]
+
+
 @pytest.mark.more
 async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
     options = {**GRPO, "validation": prompts(range(90, 98)), "keep": "best", "resume": True}
-    digests = []
+    digests, details = [], []
     for name in ("whole", "interrupted"):
         async with imported(tmp_path / name) as (swarm, base):
             adapter = await base.adapter(8, lr=0.005, rounds=4)
@@ -54,6 +69,7 @@ async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
             await adapter.train(prompts(range(40)), **options, on_notice=lambda _: None)
             assert (await last_score(adapter))["accuracy"] == 1
             digests.append(await adapter.digest())
+            details.append((await adapter.job())["detail"])
             if name == "whole":
                 first, *_, last = rounds = (await adapter.status()).job.rollouts
                 assert [(r.step, r.groups, r.replies) for r in rounds] == [
@@ -61,6 +77,8 @@ async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
                 ]
                 assert last.reward > 1.5 * first.reward
     assert digests[0] == digests[1]
+    assert details[0] == details[1]  # a resumed job keeps the score from its start
+    assert "on 8 held-out prompts has risen from" in details[0]
 
 
 @pytest.mark.more
