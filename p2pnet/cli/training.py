@@ -193,7 +193,11 @@ _SECTIONS = {
     help="Log metrics as CSV or for TensorBoard. With --detach, use "
     "`p2pnet attach --log`.",
 )  # fmt: skip
-@click.option("--again", is_flag=True, help="Start over, even if the same command was interrupted.")
+@click.option(
+    "--again", is_flag=True,
+    help="Start over, even if the same command was interrupted. A community's new adapter then "
+    "starts from the base model, however little is new.",
+)  # fmt: skip
 @traced
 @client_options
 def train(
@@ -260,7 +264,7 @@ def train(
         else:
             network = client.network(name)
         if detach:
-            network = network.fine_tune(data, detach=True, after=after, **request)
+            network = network.fine_tune(data, detach=True, after=after, resume=not again, **request)
             _print_detached(client, network, common, after)
             return
         with Progress(as_json=common.as_json) as progress:
