@@ -10,7 +10,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import is_peer_id
 from p2pnet.client import datasets, names, ownership, tickets
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.log_reading import history_of
+from p2pnet.client.log_reading import history_of, rate_of
 from p2pnet.client.network_handle import Connected, NetworkHandle
 from p2pnet.client.networks import NetworkInfo, check_owner
 from p2pnet.community.releases import release_pruning
@@ -154,7 +154,7 @@ class NetworkBase:
         """Returns the learning rate that a run last set, or the spec's. A schedule scales it."""
         graph = await self.graph()
         history = await with_timeout(history_of(self._client.session, self.info))
-        return commits.rate_of(history.terms, graph)
+        return rate_of(history.terms, graph)
 
     async def commits(self) -> list[dict[str, Any]]:
         """Lists the commits that peers still keep, as `p2pnet revert --list --json` does."""

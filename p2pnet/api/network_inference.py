@@ -23,10 +23,11 @@ from p2pnet.graph.catalogue.operator_graphs import split_outputs
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.graph.settings import TRAIN
 from p2pnet.hops.tensors import Array
+from p2pnet.inspection.job_json import score_json
 from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import Recognized, all_samples
-from p2pnet.training.evaluation import ErrorMetrics, SampleLosses, evaluate, score_json
+from p2pnet.training.evaluation import ErrorMetrics, SampleLosses, evaluate
 from p2pnet.training.jobs import reward_terms
 from p2pnet.v1 import log_pb2
 

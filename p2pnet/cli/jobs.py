@@ -63,7 +63,7 @@ def _jobs_text(rows: list[dict[str, Any]]) -> Iterator[str]:
 def scores_of(job: dict[str, Any]) -> Iterator[str]:
     """Yields a line each for a job's last rollouts, last and best score, and how to export."""
     from p2pnet.client.callbacks import rollouts_line, score_line
-    from p2pnet.training.jobs import export_of
+    from p2pnet.inspection.job_json import export_of
 
     yield from map(rollouts_line, job.get("rollouts", ())[-1:])
     if not job["scores"]:
@@ -92,9 +92,9 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     from p2pnet.client.callbacks import log_to
     from p2pnet.client.datasets import tokens_per_sample
     from p2pnet.client.network_handle import NetworkHandle
+    from p2pnet.inspection.job_json import job_json
     from p2pnet.log.jobs import begun
     from p2pnet.training.followed_jobs import follow
-    from p2pnet.training.jobs import job_json
     from p2pnet.training.reward_check import has_not_improved
 
     logs = [log_to(log)] if log else []

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -14,6 +14,9 @@ from p2pnet.base.text import counted
 from p2pnet.cli.jobs import scores_of
 from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.errors import P2PNetError
+
+if TYPE_CHECKING:
+    from p2pnet.client.session import Session
 
 T = TypeVar("T")
 
@@ -86,44 +89,58 @@ def status(name: str | None, common: CommonOptions) -> None:
     steps_decided, orchestrator_bytes: steps and report bytes since the last takeover
     traffic: {"from", "to", "bytes_per_s"} between VNodes on different hosts
     """
-    from p2pnet.dashboard.community_state import show
-
     if name is None:
-        if (found := common.ask(show)) is None:
+        if (found := common.ask(_community_status)) is None:
             raise click.UsageError("Missing argument 'NAME': this node is in no community.")
         common.print(*found)
         return
 
+    from p2pnet.client.log_reading import history_of, rate_of
     from p2pnet.client.machine_names import machine_names
+    from p2pnet.graph.compiler import from_json
+    from p2pnet.inspection.job_json import RUNNING, WAITING, job_json
     from p2pnet.inspection.job_timeline import job_timeline, timeline_json
     from p2pnet.inspection.network_json import status_json
     from p2pnet.inspection.progress_view import machines_json, with_names
-    from p2pnet.training.jobs import RUNNING, WAITING, job_json
 
-    with common.connect() as client:
+    with common.query() as client:
         session = client.session
         if (policy := client.run(session.policy())).community_id:
             is_whole = name in (policy.name, policy.community_id) and not common.as_json
-            if is_whole and (found := client.run(show(session))):
+            if is_whole and (found := client.run(_community_status(session))):
                 common.print(*found)
                 return
         names, me = client.run(machine_names(session)), client.run(session.info()).peer_id
-        network = client.network(name)
-        reply = network.status()
-        job = job_json(reply)
-        shown = status_json(reply) | {"data": None, "job": job}
+        network = client.run(session.find(name))
+        reply = client.run(session.status(network))
+        graph, job = from_json(reply.graph), job_json(reply)
+        shown = status_json(reply, graph) | {"data": None, "job": job}
         if job is not None and job["dataset"] and job["state"] in (RUNNING, WAITING):
-            shown["data"] = _or_none(lambda: client.dataset(job["dataset"]))
-        shown["lr"] = _or_none(network.learning_rate)
+            shown["data"] = _or_none(lambda: client.run(_dataset_row(session, job["dataset"])))
+        history = _or_none(lambda: client.run(history_of(session, network)))
+        shown["lr"] = None if history is None else rate_of(history.terms, graph)
         shown["machines"] = machines_json(reply.job.progress.machines, names, me)
         shown["timeline"] = None
         if reply.HasField("round"):
-            shown["timeline"] = timeline_json(client.run(job_timeline(session, network.info)))
+            shown["timeline"] = timeline_json(client.run(job_timeline(session, network)))
     lines = (with_names(line, names) for line in _status_text(shown))
     if policy.community_id:
         labels = names | {me: f"{names[me]}, you" if me in names else "you"}
         lines = (_with_names(line, labels) for line in lines)
     common.print(shown, lines)
+
+
+async def _community_status(session: Session) -> tuple[Any, Iterable[str]] | None:
+    from p2pnet.dashboard.community_state import show
+
+    return await show(session)
+
+
+async def _dataset_row(session: Session, name: str) -> dict[str, Any]:
+    from p2pnet.client import datasets  # loads numpy
+    from p2pnet.inspection.dataset_listing import row_of
+
+    return await row_of(session, *await datasets.existing(session, name))
 
 
 def _with_names(line: str, names: Mapping[str, str]) -> str:

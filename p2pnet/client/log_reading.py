@@ -10,8 +10,10 @@ from p2pnet.base.progress_shell import timeouts_paused
 from p2pnet.client.replicated_logs import find_logs, read_replicated_log
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, MalformedError, NotFoundError
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
+from p2pnet.log.jobs import TrainingTerms
 from p2pnet.log.timings import WHOLE_LOG_TIMEOUT_S
 from p2pnet.v1 import common_pb2, control_pb2, log_pb2
 
@@ -97,3 +99,8 @@ async def states_after(
             f"peers do not keep the weights of {network.name} after step {step}, but of: {steps}"
         )
     return commits[step].states
+
+
+def rate_of(terms: TrainingTerms, graph: CompiledGraph) -> float:
+    """Returns the base learning rate, before any schedule."""
+    return float(terms.optimizer(graph.optimizer.config, 0)["lr"])

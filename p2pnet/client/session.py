@@ -41,8 +41,7 @@ from p2pnet.net.rpc.channel import Stream, method_of
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.records.invitations import invitation_key
 from p2pnet.records.policy import open_policy
-from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
+from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, BlobStore, open_state, store_exists
 from p2pnet.storage.chunk_download import ChunkDownload, is_shared
 from p2pnet.storage.download_history import DownloadHistory
 from p2pnet.storage.patches import merge_for_client

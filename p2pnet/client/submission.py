@@ -35,8 +35,7 @@ from p2pnet.log.trusted_nodes import TRUSTED_HOLDERS, on_trusted_nodes
 from p2pnet.records.access import ANYONE
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.records.policy import Policy
-from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import open_state, store_exists
+from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, open_state, store_exists
 from p2pnet.v1 import common_pb2, data_pb2, gossip_pb2, log_pb2, orchestrator_pb2, records_pb2
 
 logger = logging.getLogger(__name__)

@@ -82,7 +82,7 @@ def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dic
 
 def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     """Returns the last job or run that is recorded in the log, with its validation scores."""
-    from p2pnet.training.jobs import export_of, job_json  # loads numpy
+    from p2pnet.inspection.job_json import export_of, job_json
 
     job = job_json(reply)
     if job is None:

@@ -29,8 +29,7 @@ from p2pnet.orchestrator.placement.replicas import NO_LIMITS
 from p2pnet.orchestrator.placement.sharing import with_shared_weights
 from p2pnet.records.keyspace import name_key, network_key, vnode_key
 from p2pnet.records.record import OwnRecords
-from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import open_state
+from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, open_state
 from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 
 logger = logging.getLogger(__name__)

@@ -24,7 +24,7 @@ from p2pnet.records.manifest import network_id_of
 from p2pnet.storage import transfers
 from p2pnet.storage.blob_downloads import BlobDownloads
 from p2pnet.storage.blob_server import BlobServer
-from p2pnet.storage.blob_store import BlobStore, StateStore, open_state
+from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, BlobStore, StateStore, open_state
 from p2pnet.storage.community_networks import CommunityNetworks
 from p2pnet.storage.garbage_collector import GarbageCollector
 from p2pnet.storage.local_blobs import LocalBlobs, Ownership
@@ -34,7 +34,6 @@ from p2pnet.storage.state_finder import StateFinder, WantedState
 from p2pnet.storage.transfers import BLOB_BYTES_MAX
 from p2pnet.v1 import common_pb2
 
-BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
 SHARED_MAX = 64
 UNCHANGED_HOLDERS = 3  # for a state that successive commits reference
 

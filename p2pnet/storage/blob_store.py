@@ -35,6 +35,7 @@ from p2pnet.storage.transfers import LARGE_BYTES, digest_of_file
 
 logger = logging.getLogger(__name__)
 
+BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _TEMPORARY = ".put-"
 _DOWNLOAD = re.compile(re.escape(_TEMPORARY) + _DIGEST.pattern)  # one that can be resumed

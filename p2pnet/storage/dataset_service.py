@@ -39,7 +39,8 @@ from p2pnet.records.keyspace import by_distance, dataset_key
 from p2pnet.records.policy import Policy
 from p2pnet.records.record import DATASET, OwnRecords
 from p2pnet.storage.background_fetch import BackgroundFetcher
-from p2pnet.storage.blob_service import BLOBS_BYTES_MAX, BlobService
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.blob_store import BLOBS_BYTES_MAX
 from p2pnet.storage.dataset_access import DatasetAccess
 from p2pnet.storage.datasets_in_use import DatasetsInUse, Use
 from p2pnet.storage.transfers import transfer_s

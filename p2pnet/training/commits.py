@@ -13,7 +13,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import ownership
 from p2pnet.client.connection import RetryBudget
-from p2pnet.client.log_reading import history_of, read_log
+from p2pnet.client.log_reading import history_of, rate_of, read_log
 from p2pnet.client.networks import NetworkInfo, check_owner
 from p2pnet.client.session import Session
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
@@ -22,8 +22,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.log.governed import governed
 from p2pnet.log.history import History
 from p2pnet.log.jobs import DONE, NO_TERMS, TrainingTerms, begun, sign_job
-from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import open_state, store_exists
+from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, open_state, store_exists
 from p2pnet.training import jobs
 from p2pnet.v1 import log_pb2
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS, BlobRef
@@ -93,11 +92,6 @@ def _for_governors(name: str, history: History) -> str:
         f". Other governors can `p2pnet stop {name}`, and keep an earlier commit with "
         f"`p2pnet propose --release STEP --of {name}` or `p2pnet export {name} --step STEP`"
     )
-
-
-def rate_of(terms: TrainingTerms, graph: CompiledGraph) -> float:
-    """Returns the base learning rate, before any schedule."""
-    return float(terms.optimizer(graph.optimizer.config, 0)["lr"])
 
 
 async def _terms_then(session: Session, network: NetworkInfo, step: int) -> TrainingTerms:

@@ -159,17 +159,6 @@ async def _score_batches(
             yield first + len(target), metrics
 
 
-def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
-    """A score, as `p2pnet jobs --json` prints it."""
-    accuracy = accuracy_of(graph, score.correct, score.answers)
-    return {"step": int(score.step), "loss": score.loss, "accuracy": accuracy}
-
-
-def accuracy_of(graph: CompiledGraph, correct: int, predictions: int) -> float | None:
-    """Returns the share of correct predictions; None if the network does not classify."""
-    return correct / predictions if graph.class_dim and predictions else None
-
-
 class ErrorMetrics:
     """Metrics besides the loss: confusion matrix and perplexity, or mean absolute error.
 

@@ -15,9 +15,10 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
+from p2pnet.inspection.job_json import progress_of
 from p2pnet.log.jobs import GRPO, begun
 from p2pnet.training.data.epoch_size import EpochSize, stored_size
-from p2pnet.training.jobs import progress_of, steps_in_epoch
+from p2pnet.training.jobs import steps_in_epoch
 from p2pnet.training.recipe import rehearsal_slowdown
 from p2pnet.v1 import log_pb2
 from p2pnet.v1.orchestrator_pb2 import StatusReply

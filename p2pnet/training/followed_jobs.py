@@ -11,10 +11,10 @@ from p2pnet.client.machine_names import machine_names
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import LocalNodeError
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
+from p2pnet.inspection.job_json import RUNNING, WAITING, epochs_json, job_json, progress_of
 from p2pnet.inspection.progress_view import with_names
 from p2pnet.log.jobs import DONE, FAILED, INTERRUPTED, begun
 from p2pnet.log.moved_jobs import NOT_RESUMED
-from p2pnet.training.jobs import RUNNING, WAITING, epochs_json, job_json, progress_of
 from p2pnet.training.rollout_figures import advice_on
 from p2pnet.training.training_wait import (
     BETWEEN_ROUNDS,

@@ -16,10 +16,10 @@ from p2pnet.client.callbacks import Callback, report_step, run_callbacks
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.inspection.job_json import score_json
 from p2pnet.training import jobs
 from p2pnet.training.batches import async_batches
 from p2pnet.training.epochs import EpochBatches
-from p2pnet.training.evaluation import score_json
 from p2pnet.training.feeder.drivers import BatchDriver, RunProgress, StepDriver
 from p2pnet.training.feeder.feeder_events import StepResult
 from p2pnet.training.feeder.step_queue import QueuedBatch, StepQueue

@@ -3,25 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from p2pnet.log.jobs import add_rollouts
 from p2pnet.v1.log_pb2 import Objective
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 
 ADVICE_GROUPS_MIN = 16  # fewer may all lack a signal by chance
-
-
-def rollouts_json(totals: RolloutTotals) -> dict[str, Any]:
-    """A round's means and shares, as `p2pnet jobs --json` prints them."""
-    replies = max(1, totals.replies)
-    return {
-        "step": int(totals.step),
-        "reward": totals.reward / replies,
-        "reply_length": totals.reply_tokens / replies,
-        "without_signal": totals.groups_without_signal / max(1, totals.groups),
-        "cut_off": totals.cut_off / replies,
-    }
 
 
 def advice_on(rounds: Sequence[RolloutTotals], terms: Objective) -> Iterator[str]:

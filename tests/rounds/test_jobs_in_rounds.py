@@ -25,10 +25,10 @@ from small_network import SMALL
 from p2pnet import AsyncNetwork
 from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import RefusedError, UsageError
+from p2pnet.inspection.job_json import epochs_json
 from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.rounds import worker
 from p2pnet.rounds.host.round_trainer import RoundTrainer
-from p2pnet.training.jobs import epochs_json
 from p2pnet.v1.orchestrator_pb2 import StepJournal
 from p2pnet.v1.pnode_pb2 import RoundRequest
 from p2pnet.vnode.training.stage_runner import StageRunner

@@ -29,6 +29,7 @@ from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.training_mode import Packed
+from p2pnet.inspection.job_json import epochs_json
 from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.rounds import rounds, worker
 from p2pnet.rounds.algorithm.assignments import samples_of
@@ -37,7 +38,6 @@ from p2pnet.rounds.algorithm.outer_step import peers_factor
 from p2pnet.rounds.orchestrator import round_commits
 from p2pnet.storage.blob_server import BlobServer
 from p2pnet.training import job_feeder
-from p2pnet.training.jobs import epochs_json
 from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer

@@ -3,7 +3,8 @@
 import pytest
 
 from p2pnet.client.callbacks import rollouts_line
-from p2pnet.training.rollout_figures import advice_on, rollouts_json
+from p2pnet.inspection.job_json import rollouts_json
+from p2pnet.training.rollout_figures import advice_on
 from p2pnet.v1.log_pb2 import Objective
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 

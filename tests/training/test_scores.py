@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from small_network import small_graph
 
-from p2pnet.training.jobs import job_json
+from p2pnet.inspection.job_json import job_json
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
 

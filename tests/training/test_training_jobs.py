@@ -18,6 +18,7 @@ from p2pnet import AsyncNetwork
 from p2pnet.client import datasets
 from p2pnet.data.datasets import batches
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
+from p2pnet.inspection.job_json import WAITING, epochs_json
 from p2pnet.log.jobs import DONE, FAILED, STOPPED
 from p2pnet.records.access import USES
 from p2pnet.storage import dataset_service as keeping
@@ -49,7 +50,7 @@ async def test_job_equals_attached_training(tmp_path: Path) -> None:
         job = await ended(network)
         assert (job["state"], job["step"]) == (DONE, STEPS)
         assert job["model_digest"] == await network.digest() == await attached_digest(tmp_path)
-        rows = jobs.epochs_json(await network.status())
+        rows = epochs_json(await network.status())
         assert [row["epoch"] for row in rows] == [1, 2]
 
 
@@ -185,7 +186,7 @@ async def test_a_job_waits_for_its_data(tmp_path: Path, caplog: pytest.LogCaptur
         assert dataset.dataset_id in warning
         job = await network.job()
         assert job is not None
-        assert (job["state"], job["step"]) == (jobs.WAITING, 0)
+        assert (job["state"], job["step"]) == (WAITING, 0)
         swarm.records |= known
         for service, had in zip(holders, kept, strict=True):
             service._kept = had

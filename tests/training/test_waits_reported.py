@@ -20,8 +20,9 @@ from p2pnet.base.keys import short
 from p2pnet.base.waits import REPEAT_AFTER_S, REPORT_AFTER_S, Reporter, waiting, working
 from p2pnet.client import datasets
 from p2pnet.errors import UnreachableError
+from p2pnet.inspection.job_json import WAITING
 from p2pnet.log.jobs import DONE
-from p2pnet.training import jobs, training_wait
+from p2pnet.training import training_wait
 from p2pnet.training.followed_jobs import follow
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -110,7 +111,7 @@ async def test_job_reports_what_its_feeder_waits_for(
             await asyncio.sleep(2 * REPORT_AFTER_S)
             job = await network.job()
             assert job is not None
-            assert (job["state"], job["detail"]) == (jobs.WAITING, "its holders are offline")
+            assert (job["state"], job["detail"]) == (WAITING, "its holders are offline")
             assert messages == ["waiting for the training of small: its holders are offline"]
         await following
         assert (await ended(network))["state"] == DONE

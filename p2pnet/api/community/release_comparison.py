@@ -21,6 +21,7 @@ from p2pnet.community.releases import release_verdict
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiler import from_json
+from p2pnet.inspection.job_json import score_json, with_reward
 from p2pnet.language.data.sources import program_rows
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.history import History
@@ -29,8 +30,7 @@ from p2pnet.log.scores import best_score, jobs_before, reward_job, score_of
 from p2pnet.records.community import Community
 from p2pnet.records.policy import SWARM_POLICY
 from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
-from p2pnet.training.evaluation import SampleLosses, score_json
-from p2pnet.training.jobs import with_reward
+from p2pnet.training.evaluation import SampleLosses
 from p2pnet.training.quality.chat_format import ChatFormat
 from p2pnet.training.quality.comparison_text import CHAT, TASK_ROWS, reply_warnings, shows_nothing
 from p2pnet.training.quality.job_examples import datasets_inherited, examples_in

@@ -19,6 +19,7 @@ from p2pnet.community.migration.succession import age_of, manifest_of
 from p2pnet.community.releases import stored_comparisons
 from p2pnet.community.releases.release_verification import release_verification
 from p2pnet.graph.compiler import from_json
+from p2pnet.inspection.job_json import with_reward
 from p2pnet.log.credits import credits
 from p2pnet.log.history import History
 from p2pnet.log.jobs import descriptors_of
@@ -27,7 +28,6 @@ from p2pnet.records.charter import content_of
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
 from p2pnet.training.data.training_data import MEM_SCHEME
-from p2pnet.training.jobs import with_reward
 from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.v1.records_pb2 import Dataset, Release
 

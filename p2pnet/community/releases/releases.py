@@ -27,6 +27,7 @@ from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import with_access
+from p2pnet.inspection.job_json import accuracy_of
 from p2pnet.language.adapters import frozen_states
 from p2pnet.language.export.base_model import named
 from p2pnet.language.export.frozen_network import Merge, frozen, merged_graph
@@ -42,7 +43,6 @@ from p2pnet.records.access import Access
 from p2pnet.records.charter import content_of
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, community_of, open_manifest, pin_of
-from p2pnet.training.evaluation import accuracy_of
 from p2pnet.training.quality.reply_cache import ReplyCache
 from p2pnet.v1.log_pb2 import JobScore
 from p2pnet.v1.records_pb2 import Pin, Release

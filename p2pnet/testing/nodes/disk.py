@@ -14,8 +14,8 @@ from p2pnet.hops.peers import Peers
 from p2pnet.log.replication.replica import Forget, LogReplica, Persist
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.storage.background_fetch import BackgroundFetcher
-from p2pnet.storage.blob_service import BLOBS_BYTES_MAX, BlobService
-from p2pnet.storage.blob_store import RESUMED_BYTES, BlobStore, NoRoomError
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, RESUMED_BYTES, BlobStore, NoRoomError
 from p2pnet.storage.chunk_file import chunk_digests
 from p2pnet.storage.community_datasets import CommunityDatasets
 from p2pnet.storage.dataset_service import DatasetService

@@ -197,14 +197,15 @@ def test_help_is_instant_and_loads_nothing_heavy(tmp_path: Path, figure: Figure)
     assert not modules & (heavy | {"asyncio", "cryptography", "google"})
 
 
-def test_members_and_whereis_need_no_torch(
+def test_queries_load_no_large_library(
     shared_swarm: Swarm, trained_network: p2pnet.Network
 ) -> None:
     code = (
         "import sys; from p2pnet.cli import cli; "
-        "cli.main(sys.argv[1:], standalone_mode=False); assert 'torch' not in sys.modules"
+        "cli.main(sys.argv[1:], standalone_mode=False); "
+        "assert not {'numpy', 'torch', 'trio'} & {*sys.modules}"
     )
-    for command in (["members"], ["whereis", "quiet"]):
+    for command in (["members"], ["whereis", "quiet"], ["status", "quiet"]):
         data_dir = str(shared_swarm.nodes[0].data_dir)
         done = run([sys.executable, "-c", code, *command, "--data-dir", data_dir], shared_swarm.env)
         assert (done.rc, done.err) == (0, "")
