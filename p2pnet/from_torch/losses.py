@@ -204,7 +204,7 @@ def _accepted(
     """Yields the loss with each target that it accepts, the likeliest first.
 
     Broadcasting lets many losses accept labels' shape by accident. So labels come first only if
-    they must be integers, and otherwise after the shapes of the outputs.
+    they must be integers or cannot be broadcast, and otherwise after the shapes of the outputs.
     """
     if not (outputs := loss.outputs(trial.result)):
         raise SpecError("the forward returns no tensor: return one, or a tuple or dict of them")
@@ -224,6 +224,8 @@ def _accepted(
     for numbers, integers in map(with_both_dtypes, labels):
         if accepts(integers) and not accepts(numbers):
             yield integers
+    if labels and len(first) == 1 and first != (samples,):  # [batch] does not broadcast to this
+        tried = [(), *tried]
     for shape in dict.fromkeys(tried):
         yield from filter(accepts, with_both_dtypes(shape))
 

@@ -183,6 +183,15 @@ def test_target_is_not_one_that_only_broadcasts() -> None:
         fitted(graph, "y", np.zeros((3, 2), np.float32))
 
 
+def test_loss_that_takes_labels_or_one_hot_targets_gets_labels() -> None:
+    def either(logits: Tensor, y: Tensor) -> Tensor:
+        dense = y if y.shape == logits.shape else F.one_hot(y.long(), 3).float()
+        return F.binary_cross_entropy_with_logits(logits, dense)
+
+    graph, _ = converted(nn.Linear(6, 3), either)
+    assert fitted(graph, "y", np.array([2, 0])).tolist() == [2, 0]
+
+
 def test_loss_that_ignores_the_target_takes_any() -> None:
     graph, _ = converted(Around(lambda m, x: m.a(x).square().mean()), lambda out, y: out)
     assert fitted(graph, "y", np.ones((3, 9, 9), np.int64)).tolist() == [0, 0, 0]

@@ -52,7 +52,7 @@ _NAME = re.compile(
 )  # of an attribute
 _OPERANDS = ("other", "value", "fill_value", "min", "max")  # other integers are sizes
 _STRING_CHARS_MAX = 256
-_COST_MAX = 2**62
+_COST_MAX = 2**50
 
 T = TypeVar("T")
 

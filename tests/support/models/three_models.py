@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -58,7 +59,12 @@ def options(name: str, optimizer: str, **settings: Any) -> dict[str, Any]:
 
 def graph_of(name: str, optimizer: str, **settings: Any) -> CompiledGraph:
     """The model's compiled graph."""
-    return load_spec(spec_of(seeded_model(name), name=name, **options(name, optimizer, **settings)))
+    return load_spec(_spec(name) | {"optimizer": OPTIMIZERS[optimizer]} | settings)
+
+
+@cache  # exporting takes a second
+def _spec(name: str) -> dict[str, Any]:
+    return spec_of(seeded_model(name), name=name, **options(name, "SGD"))
 
 
 def batches(name: str, steps: int, ragged: int = RAGGED_STEP) -> list[Batch]:

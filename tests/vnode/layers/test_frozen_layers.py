@@ -9,6 +9,7 @@ import pytest
 from frozen_specs import check_training, graph_of, mlp, spec
 
 from p2pnet.errors import SpecError
+from p2pnet.from_torch.conversion import convert
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.memory import vnode_bytes
 from p2pnet.graph.spec import load_spec
@@ -60,11 +61,15 @@ def test_invalid_freezing_is_refused(given: dict[str, Any], message: str) -> Non
         load_spec(given)
 
 
-def test_half_a_layer_cannot_be_frozen() -> None:
+def test_half_a_layer_is_frozen_by_a_parameter_group() -> None:
     model = mlp()
     model[2].bias.requires_grad_(False)
-    with pytest.raises(SpecError, match=r"2\.bias has requires_grad=False, but 2\.weight is"):
-        graph_of(model)
+    given, _ = convert(model, name="n", loss="CrossEntropyLoss", optimizer="SGD")
+    graph = load_spec(given)
+    assert not graph.node("2").frozen
+    assert [(each.params, each.trainable) for each in graph.optimizer.groups] == [
+        (("2.bias",), False)
+    ]
 
 
 def test_slow_step_timeout_covers_large_steps() -> None:

@@ -53,7 +53,7 @@ def test_listed_operators_exist_and_change_no_argument() -> None:
         ),
         ([], {"tensors": [{"name": "_modules", "kind": "buffer"}]}, "a name of one word"),
         ([], {"updates": {"other": 0}}, "updates only its buffers"),
-        ([], {"fixed_bytes": 2**60}, "too many parameters for any host"),
+        ([], {"fixed_bytes": 2**50}, "too many parameters for any host"),
     ],
 )
 def test_compiler_refuses(steps: list[Any], program: dict[str, Any], words: str) -> None:
