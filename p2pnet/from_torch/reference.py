@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from p2pnet.errors import SpecError
 from p2pnet.from_torch.random_batches import Batch, SameNoise
 from p2pnet.from_torch.torch_optimizer import UserOptimizer
+from p2pnet.from_torch.trial import failure, random_states_kept
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 
 # Of each tensor, only so many values locate a difference, or go through torch's optimizer.
@@ -110,7 +111,7 @@ class Reference:
         except SpecError:
             raise
         except Exception as error:  # of the user's code
-            self.failure = str(error).strip().split("\n")[0][:200] or type(error).__name__
+            self.failure = failure(error)
             return None
         if not all(tensor.isfinite().all() for tensor in (found.output, *found.gradients.values())):
             self.failure = "its loss or a gradient is NaN or infinity"
@@ -291,13 +292,10 @@ def keeping_state(modules: Iterable[nn.Module]) -> Iterator[None]:
     A loss or a hook may reach the user's own module, even if only a copy runs.
     """
     kept = {layer: dict(vars(layer)) for module in modules for layer in module.modules()}
-    drawn, drawn_by_numpy = random.getstate(), np.random.get_state()
     try:
-        with torch.random.fork_rng(devices=[]):
+        with random_states_kept():
             yield
     finally:
-        random.setstate(drawn)
-        np.random.set_state(drawn_by_numpy)
         for layer, attributes in kept.items():
             vars(layer).update(attributes)
             for name in vars(layer).keys() - attributes.keys():
