@@ -114,7 +114,8 @@ def _check_batch(graph: CompiledGraph, name: str, array: Array) -> None:
     check_has_input(graph, name)
     spec = graph.tensor(name)
     same_kind = np.dtype(spec.dtype).kind == array.dtype.kind
-    if not (same_kind or np.can_cast(array.dtype, spec.dtype)) or array.ndim == 0:
+    is_mask = "mask" in name and array.dtype.kind in "iu"  # as tokenizers return it
+    if not (same_kind or is_mask or np.can_cast(array.dtype, spec.dtype)) or array.ndim == 0:
         raise UsageError(
             f"{name} must be {spec.dtype}, samples first, not {array.dtype.name}{list(array.shape)}"
         )

@@ -18,10 +18,12 @@ from scale import SCALE
 from torch import Tensor, nn
 
 from p2pnet.client import submission
+from p2pnet.data.fitting import fitted
 from p2pnet.errors import ResourceError, SpecError
 from p2pnet.from_torch import check, conversion
 from p2pnet.from_torch.models import spec_and_loss
 from p2pnet.from_torch.reference import Reference
+from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.training.component import Component
 
 Spec = dict[str, Any]
@@ -212,6 +214,12 @@ def test_rounding_is_never_refused(kind: str, monkeypatch: pytest.MonkeyPatch) -
     for seed in range(50 if SCALE.as_written else 1):
         torch.manual_seed(seed)
         assert convert(make(), **options)["nodes"]
+
+
+def test_mask_may_have_integers() -> None:
+    graph = load_spec(convert(Pooled(), {"ids": (5,), "mask": (5,)}))
+    mask = fitted(graph, "mask", np.array([[1, 1, 1, 0, 0]]))
+    assert (mask.dtype, mask.tolist()) == (np.float32, [[1, 1, 1, 0, 0]])
 
 
 def test_module_that_fails_on_all_random_batches_is_refused() -> None:
