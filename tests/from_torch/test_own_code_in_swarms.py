@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -96,3 +97,25 @@ async def test_it_learns_in_rounds_and_locally(
                 settings["blocks"]
             )
         CASES[name][0]().load_state_dict(await net.state_dict(), strict=True)
+
+
+class Centered(nn.Linear):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return super().forward(x - x.mean(0))
+
+
+async def test_concurrent_requests_do_not_affect_each_other(tmp_path: Path) -> None:
+    model, requests = Centered(6, 3), torch.from_numpy(X).split(4)
+    async with MemorySwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
+        net = await client.submit(model, name="n", input_shape=(6,))
+        compute = swarm["a"].host.compute
+        run = compute.run
+
+        async def slowly(*args: Any, **options: Any) -> Any:  # so that requests queue up
+            await asyncio.sleep(0.1)
+            return await run(*args, **options)
+
+        compute.run = slowly
+        outputs = await asyncio.gather(*map(net, requests))
+    with torch.no_grad():
+        torch.testing.assert_close(outputs, [model(x) for x in requests])
