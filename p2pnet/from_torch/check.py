@@ -4,8 +4,8 @@ Rounding must never cause a refusal, so it is kept from growing, and is measured
 
 - Both begin each step with the same weights, and both optimizers get the same gradients. Adam would
   otherwise turn the rounding of a gradient near zero into a whole step.
-- A difference counts only if it is far above what a tiny change of the weights and inputs does to
-  the module itself.
+- A difference counts only if it is far above what tiny changes of the weights, inputs and
+  activations do to the module itself.
 - It must recur on further batches. A ReLU's input may round to either side of zero.
 """
 

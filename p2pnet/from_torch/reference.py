@@ -80,7 +80,7 @@ class Reference:
         originals: Mapping[str, nn.Module],
     ) -> None:
         self.module, self._call, self._originals = module, call, originals
-        self.failure = ""
+        self.failure, self._perturbs = "", False
         self._modes = {layer: layer.training for layer in module.modules()}
         self._generator = torch.Generator().manual_seed(0)
         self._params = {n: param for n, param in module.named_parameters() if param.requires_grad}
@@ -119,14 +119,16 @@ class Reference:
         return found
 
     def run_perturbed(self, batch: Batch, seed: int, *, trains: bool) -> Results | None:
-        """Like `run`, with weights and inputs that differ as if by rounding."""
+        """Like `run`, with weights, inputs and layers' outputs that differ as if by rounding."""
         weights = {param: param.data for param in self.module.parameters()}
         try:
+            self._perturbs = True
             for param, data in weights.items():
                 param.data = self._perturbed(data)
             given = {name: self._perturbed(tensor) for name, tensor in batch.items()}
             return self.run(given, seed, trains=trains)
         finally:
+            self._perturbs = False
             for param, data in weights.items():
                 param.data = data
 
@@ -227,10 +229,12 @@ class Reference:
     def _begins(self, name: str, *_: object) -> None:
         self._running.append(name)
 
-    def _ends(self, name: str, _: object, given: object, output: object) -> None:
+    def _ends(self, name: str, layer: nn.Module, _: object, output: object) -> object:
         del self._running[-1:]
-        if isinstance(output, Tensor):
-            self._layers.setdefault(name, (output.shape, sample(output)))
+        if not isinstance(output, Tensor):
+            return output
+        self._layers.setdefault(name, (output.shape, sample(output)))
+        return self._perturbed(output) if self._perturbs and layer._parameters else output
 
     @contextmanager
     def _in_mode(self, trains: bool) -> Iterator[None]:
