@@ -32,7 +32,6 @@ REHEARSED_PER_STEP = 4  # or half a batch, if that is more
 NEW_REPETITIONS, CONTINUED_STEPS_MIN = 24, 15
 # When 40 corrections were continued to 100, SmolLM2-135M knew 57 in other words instead of 78.
 ADDED_SHARE_MAX = 0.25  # of the examples of the last job from the base model
-_REPLAYED_PER_NEW_MIN = 0.5  # samples
 _CONTINUED_COST_MAX = 0.5  # of a job from the base model
 _FULL_REHEARSAL_FROM = 4  # repetitions
 _ROUNDED_UP_MAX = 16 / 15  # of the steps, to get whole epochs
@@ -125,22 +124,21 @@ def continued_recipe(
 ) -> Recipe | None:
     """The recipe for an adapter that knows the `earlier` samples; None if it saves too little.
 
-    Those are its last dataset. Each is replayed at least once, so that none fades, and so that the
-    job's data says all that the adapter has learned.
+    Those are its last dataset, and at least half of the job: with a third, some were forgotten.
+    Each is replayed, so the job's data also says all that the adapter has learned.
 
     Args:
         whole, samples: the recipe from the base model, and the sizes of its datasets.
     """
     weights = [max(1.0, NEW_REPETITIONS * each.weight) for each in new]
     taught = sum(weight * each.samples for weight, each in zip(weights, new, strict=True))
-    replayed = max(earlier, _REPLAYED_PER_NEW_MIN * taught)
     batch = min(batch_size, sum(samples))
-    scale = max(1.0, CONTINUED_STEPS_MIN * batch / (taught + replayed))
+    replayed = max(earlier, taught, CONTINUED_STEPS_MIN * batch - taught)
     from_base = sum(weight * count for weight, count in zip(whole.weights, samples, strict=True))
-    if scale * (taught + replayed) > _CONTINUED_COST_MAX * from_base:
+    if taught + replayed > _CONTINUED_COST_MAX * from_base:
         return None
-    scaled = tuple(scale * weight for weight in (*weights, replayed / earlier))
-    return Recipe(scaled, None, whole.rehearsal, tuple(range(len(scaled))))
+    weights.append(replayed / earlier)
+    return Recipe(tuple(weights), None, whole.rehearsal, tuple(range(len(weights))))
 
 
 def unshared_tokens(samples: Iterable[tuple[NDArray[Any], NDArray[Any]]]) -> int:
