@@ -29,12 +29,11 @@ class FakeNetwork:
 
     def __init__(self) -> None:
         spec = SimpleNamespace(shape=(2,), dtype="float32")
-        loss = SimpleNamespace(type="CrossEntropyLoss")
         self.graph = SimpleNamespace(
             output="out",
             inputs={"x": spec},
             tensor=lambda ref: spec,
-            loss=loss,
+            class_dim=1,
             name="net",
             tokenizer="",
         )
@@ -163,7 +162,7 @@ def test_classes_are_written_by_name(network: FakeNetwork, tmp_path: Path) -> No
     network.names = ()
     run(infer, *given)
     assert (tmp_path / "y.csv").read_text().splitlines()[1:3] == ["1,0.8808", "0,0.8808"]
-    network.graph.loss.type = "MSELoss"
+    network.graph.class_dim = 0
     run(infer, *given)
     assert (tmp_path / "y.csv").read_text().splitlines()[:3] == ["y0,y1", "0.0,2.0", "2.0,0.0"]
     network.graph.tensor = lambda ref: SimpleNamespace(shape=(2, 2), dtype="float32")
