@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
@@ -237,7 +237,6 @@ def train(
     """
     from p2pnet.training.data.training_data import TrainingData
     from p2pnet.training.fine_tuning import FineTuning
-    from p2pnet.training.reward_check import has_not_improved
 
     if validation_refs:
         options["validation"] = TrainingData(validation_refs, max_length=max_length, held_out=True)
@@ -286,27 +285,42 @@ def train(
                 "model_digest": final_digest(client, network, is_asked=common.as_json),
             }
             release = how_to_release(client, network)
-            job = network.job() if options.get("objective") else None
-    lines = [f"Recovered from: {reason}" for reason in network.recoveries]
-    digest = done["model_digest"]
+            job = network.job() if progress.is_job or options.get("objective") else None
     if adapter:
         done["network"] = name
     if job and "reward_gain" in job:
         done["reward_gain"] = job["reward_gain"]
+    next_step = release or (_how_to_use_adapter(name) if adapter else "")
+    lines = [f"Recovered from: {reason}" for reason in network.recoveries]
+    common.print(done, [*lines, *closing_lines(name, done, job, next_step)])
+
+
+def closing_lines(
+    name: str, done: Mapping[str, Any], job: Mapping[str, Any] | None, next_step: str
+) -> Iterator[str]:
+    """Says how a run has ended. Only one that has done its work is called trained."""
+    from p2pnet.training.reward_check import has_not_improved
+
     if has_not_improved(job):
-        lines += [f"Ended after step {done['steps']}, without improving the model."]
-        common.print(done, lines)
-        return
-    lines += [f"Done after step {done['steps']}." + (f" Model digest {digest}." if digest else "")]
-    if release:
-        lines += [f"{name} is trained. {release}"]
-    elif adapter:
-        lines += [
-            f"{name} is trained. `p2pnet merge {name} --name NEW` runs it at full speed. `p2pnet "
-            f"export {name} --output FILE.gguf` is for llama.cpp, `--output DIRECTORY` for peft, "
-            "and with `--merge` for transformers."
-        ]
-    common.print(done, lines)
+        yield f"Ended after step {done['steps']}, without improving the model."
+    elif job and job["state"] == "stopped":
+        why = job["detail"] and f": {printable(job['detail'])}"
+        yield f"Stopped after {job['step']} of {job['steps']} steps{why}."
+        if next_step:
+            yield f"{name} keeps what it has learned. {next_step}"
+    else:
+        digest = done["model_digest"]
+        yield f"Done after step {done['steps']}." + (f" Model digest {digest}." if digest else "")
+        if next_step:
+            yield f"{name} is trained. {next_step}"
+
+
+def _how_to_use_adapter(name: str) -> str:
+    return (
+        f"`p2pnet merge {name} --name NEW` runs it at full speed. `p2pnet export {name} --output "
+        "FILE.gguf` is for llama.cpp, `--output DIRECTORY` for peft, and with `--merge` for "
+        "transformers."
+    )
 
 
 def how_to_release(client: Client, network: Network) -> str:
@@ -384,7 +398,7 @@ class Progress(ProgressBar, Callback):
         self._pace = Pace(None, 0, 0.0)
         self.accuracy_name = "accuracy"
         self._reward = self._loss = ""
-        self._is_job = False  # then the estimate is its orchestrator's
+        self.is_job = False  # then the estimate is its orchestrator's
         self._job_left_s: float | None = None
 
     def on_begin(self, steps: int | None, done: int) -> None:
@@ -396,7 +410,7 @@ class Progress(ProgressBar, Callback):
         self._loss = f"loss {loss:.4f}"
 
     def on_estimate(self, seconds_left: float | None) -> None:
-        self._is_job, self._job_left_s = True, seconds_left
+        self.is_job, self._job_left_s = True, seconds_left
 
     def on_end(self) -> None:
         self._job_left_s = None
@@ -434,7 +448,7 @@ class Progress(ProgressBar, Callback):
         return f"{format_rate(rate)} tokens/s" if rate else ""
 
     def _seconds_left(self) -> float | None:
-        return self._job_left_s if self._is_job else self._pace.seconds_left(time.monotonic())
+        return self._job_left_s if self.is_job else self._pace.seconds_left(time.monotonic())
 
     def _print(self, row: Mapping[str, Any], text: str) -> None:
         if self._as_json:
