@@ -166,6 +166,7 @@ def test_an_ods_file_is_read_alike(tmp_path):
 UPLOAD = """
 import pathlib, resource, sys
 from p2pnet.dashboard.governing import spreadsheets
+from p2pnet.data.column_selection import Selection
 from p2pnet.errors import UsageError
 import psutil
 
@@ -173,8 +174,8 @@ cap = psutil.Process().memory_info().vms + (128 << 20)
 resource.setrlimit(resource.RLIMIT_AS, (cap, cap))
 for path in map(pathlib.Path, sys.argv[1:]):
     try:
-        reply = spreadsheets.describe(path)["reply"]
-        print(spreadsheets.preview(path, ["message"], reply)["total"])
+        spreadsheets.describe(path)
+        print(spreadsheets.preview(path, Selection("team", ("message",)))["total"])
     except UsageError as error:
         print(error)
 """
