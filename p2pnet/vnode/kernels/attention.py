@@ -85,6 +85,8 @@ class Attention:
         values, their capacity, the first token's position, the number of tokens, and the address of
         the RoPE table: float32 [tokens, turned], each token's cosines followed by its sines.
         """
+        if kept.shape != (len(x), CACHE_FIELDS):
+            raise ValueError(f"{kept.shape} does not describe the caches of {len(x)} sequences")
         keep, attend = self._kernels
         tasks = (
             (keep, (x, self._norms, kept, *x.shape[:2])),

@@ -24,10 +24,10 @@ def random_state(adapter: Node, size: float = 0.1) -> bytes:
 
 
 def adapted_runner(
-    checkpoint: Checkpoint, weights: str = "", rank: int = 3, kernels: bool = True
+    checkpoint: Checkpoint, weights: str = "", rank: int = 3, kernels: bool = True, context: int = 0
 ) -> StageRunner:
     """A runner with all VNodes of a checkpoint's LoRA network."""
-    base, plan = network_of(checkpoint, "lm", 0, weights)
+    base, plan = network_of(checkpoint, "lm", context, weights)
     graph = with_adapters(base, Adaptation(rank))
     states = dict(States(base, checkpoint, plan))
     states |= {node.id: random_state(node) for node in adapters_of(graph).values()}

@@ -55,7 +55,7 @@ def alone(lm, query):
 def test_packed_scores_are_those_of_single_texts(name: str, kernels: bool, tmp_path: Path) -> None:
     kind, settings = MODELS[name]
     saved(tmp_path, kind, {**settings, "max_position_embeddings": 512})
-    lm = adapted_runner(open_checkpoint(tmp_path), "int8", kernels=kernels)
+    lm = adapted_runner(open_checkpoint(tmp_path), "int8", kernels=kernels, context=512)
     check_packs(lm, kernels=kernels)
 
 
@@ -77,6 +77,7 @@ def check_packs(lm, *, kernels):
     packer, session, waiting = Packer(graph, shares_prefixes=True), Session(), deque(rows)
     while made := packer.pack(waiting, len(rows)):
         tokens, segments, targets = made
+        assert sum(each.position + each.tokens for each in segments) <= graph.context  # as hosts do
         pack = Pack(part(stage, tokens[:, None]), session, segments, targets.tolist())
         packer.scored(lm.decoder.do_pack(stage, [graph.output], pack)[graph.output])
         if kernels:

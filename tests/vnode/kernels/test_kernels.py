@@ -51,7 +51,7 @@ def attended(heads: Heads, x: Any, sizes: list[int]) -> Any:
     keys, values, turns = at_the_end(unset), at_the_end(unset), numbers(len(x), heads.turned) / 2
     found, begin = np.empty((len(x), heads.queries * heads.size), np.float32), 0
     for size in sizes:
-        own = keys.ctypes.data, values.ctypes.data, room, begin, turns[begin:].ctypes.data
+        own = keys.ctypes.data, values.ctypes.data, room, begin, size, turns[begin:].ctypes.data
         some = slice(begin, begin + size)
         attention.plan(found[None, some], at_the_end(x[None, some]), np.array([own]))()
         begin += size
@@ -174,6 +174,7 @@ def test_inputs_that_a_kernel_would_overrun_are_refused() -> None:
         lambda: Gate("silu", 32)(x),
         lambda: Elementwise(operator.add, 2)(x, x[:1]),
         lambda: Attention(FORMS[0]).shape_for((1, 2, 32)),
+        lambda: Attention(FORMS[0]).plan(x[None], x[None], np.zeros((1, 5), np.int64)),
         lambda: DeltaRule(1, 1, 8, 16)(x[None], numbers(1, 2, 1, 2), numbers(2, 1, 8, 16)),
     ):
         with pytest.raises(ValueError, match=r"\(\d"):
