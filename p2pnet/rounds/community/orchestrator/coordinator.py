@@ -377,13 +377,15 @@ class CommunityTraining(RoundStrategy):
     def _should_wait_for_peers(self) -> bool:
         """Whether the job's first round should wait for peers that are still getting ready.
 
-        Invited machines do not wait for the trials of strangers.
+        Invited machines do not wait for the trials of strangers. Nobody waits for the machines of
+        an earlier job: they lack only the latest weights, and join once they have them.
         """
         if self._chain.last_begun is not None:
             return False
-        peers = list(self._roster.by_peer)
+        roster, peers = self._roster, list(self._roster.by_peer)
         if any(map(self._trust.is_admitted_by_seat, peers)):
             peers = [peer for peer in peers if not self._trust.is_stranger(peer)]
+        peers = [peer for peer in peers if not (roster.is_ready(peer) and peer in roster.speeds)]
         return any(map(self._is_coming, peers))
 
     def _is_coming(self, peer: str) -> bool:
