@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue.losses_and_optimizers import MUON
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON, OPTIMIZERS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
 
@@ -117,6 +117,8 @@ def _kind_of(given: object) -> type:
             "p2pnet's Muon has AdamW's settings, unlike torch's: pass for example "
             "optimizer={'type': 'Muon', 'lr': 0.001}"
         )
+    if kind.__name__ not in OPTIMIZERS:
+        raise SpecError(f"hosts cannot run {kind.__name__}, only {', '.join(OPTIMIZERS)}")
     return kind
 
 

@@ -44,6 +44,7 @@ def test_what_hosts_cannot_do_is_refused() -> None:
         (0.1, "float is not an optimizer: pass for example"),
         (type("Lion", (torch.optim.SGD,), {})(WEIGHTS), "Lion is not torch's"),
         (torch.optim.SGD(nn.Linear(2, 5).parameters()), r"shape \[5, 2\] that is not the model's"),
+        (torch.optim.Adadelta(WEIGHTS), "cannot run Adadelta, only SGD, Adam, "),
         (scheduled, "has a learning rate scheduler"),
         (hooked, "has a hook"),
     ]:
