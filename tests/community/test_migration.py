@@ -10,6 +10,7 @@ from charter_club import STEP
 from community_club import Club, founded
 from job_swarm import FedSwarm, data, ended, submitted
 from memory_wire import keypair_of
+from packed_rounds import slow_down
 from released_models import TOKENS, model  # noqa: F401
 from round_jobs import BATCH, EPOCHS, ROUNDS
 from round_jobs import data as round_data
@@ -255,6 +256,8 @@ async def test_an_adapter_in_rounds_moves_with_its_base_and_its_release(
         await tuned.train((TOKENS, TOKENS), batch_size=8, validation=(TOKENS, TOKENS))
         signed = (await founder.propose(release="latest"))["changes"]["release"]["would_be"]
         assert signed["score"]["loss"] > 0
+        for node in club.swarm.nodes.values():  # or the job would end before the move
+            slow_down(node, 1.0)
         await tuned.begin_job((TOKENS, TOKENS), batch_size=8, epochs=3)
         while (await tuned.status()).committed_step <= signed["step"]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
