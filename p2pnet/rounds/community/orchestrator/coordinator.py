@@ -39,7 +39,7 @@ from p2pnet.rounds.community.orchestrator.trust import TrustRecords
 from p2pnet.rounds.community.orchestrator.verification import CommunityVerification
 from p2pnet.rounds.orchestrator.participants import Participant
 from p2pnet.rounds.orchestrator.round_status import lost_work, round_detail, round_status
-from p2pnet.rounds.orchestrator.round_strategy import RoundStrategy
+from p2pnet.rounds.orchestrator.round_strategy import GATHER_S, RoundStrategy
 from p2pnet.rounds.planning.round_plan import Wait
 from p2pnet.rounds.planning.step_cost import StepCost
 from p2pnet.rounds.timings import IDLE_POLL_S, POLL_WAIT_S
@@ -54,6 +54,7 @@ SCANNED_PER_S = 500
 WITHOUT_RESERVE_MAX = 64  # with more members, the idle ones are polled less often
 # For this long after a job could begin, its rounds are short while many members are getting ready.
 EXPECTED_S = 60.0
+LATEST_WEIGHTS_S = 1.0  # how long a job waits for machines that lack only the last job's result
 ARRIVALS_S = 5.0  # after a round is given up for new machines, since more tend to follow
 OUTGROWN = "more machines have become ready, and will finish it sooner"
 
@@ -195,7 +196,7 @@ class CommunityTraining(RoundStrategy):
             self._verification.queue.deadline(),
             self._trials.deadline(),
             *(each.deadline() for each in self._chain.rounds),
-            *(at for at in waits_end if at > now),
+            *(at for at in (*waits_end, self._latest_weights_due) if at > now),
         ]
         if self.commits.retry_at is not None:
             times.append(self.commits.retry_at)
@@ -377,16 +378,23 @@ class CommunityTraining(RoundStrategy):
     def _should_wait_for_peers(self) -> bool:
         """Whether the job's first round should wait for peers that are still getting ready.
 
-        Invited machines do not wait for the trials of strangers. Nobody waits for the machines of
-        an earlier job: they lack only the latest weights, and join once they have them.
+        Invited machines do not wait for the trials of strangers. Those of an earlier job are
+        awaited only briefly: they lack only the latest weights, and join once they have them.
         """
         if self._chain.last_begun is not None:
             return False
         roster, peers = self._roster, list(self._roster.by_peer)
         if any(map(self._trust.is_admitted_by_seat, peers)):
             peers = [peer for peer in peers if not self._trust.is_stranger(peer)]
-        peers = [peer for peer in peers if not (roster.is_ready(peer) and peer in roster.speeds)]
+        if self._network.now >= self._latest_weights_due:
+            peers = [
+                each for each in peers if not roster.is_ready(each) or each not in roster.speeds
+            ]
         return any(map(self._is_coming, peers))
+
+    @property
+    def _latest_weights_due(self) -> float:
+        return (self._gather_until or 0.0) - GATHER_S + LATEST_WEIGHTS_S
 
     def _is_coming(self, peer: str) -> bool:
         """Whether a peer cannot train yet, but probably soon."""
