@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 from p2pnet.errors import SpecError
 from p2pnet.from_torch.random_batches import Batch, SameNoise
 from p2pnet.from_torch.torch_optimizer import UserOptimizer
-from p2pnet.from_torch.trial import failure, random_states_kept
+from p2pnet.from_torch.trial import backward_nodes, failure, random_states_kept
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 
 # Of each tensor, only so many values locate a difference, or go through torch's optimizer.
@@ -190,7 +190,7 @@ class Reference:
         return made
 
     def _gradients(self, loss: Tensor) -> dict[str, Tensor]:
-        reached = set(_leaves_of(loss))
+        reached = {node.variable for node in backward_nodes([loss]) if hasattr(node, "variable")}
         for name, param in self._originals[""].named_parameters():
             if param in reached and name in self._params:
                 raise SpecError(
@@ -276,17 +276,6 @@ class _NoTensorHooks(TorchFunctionMode):
             where = f"layer {self._running[-1]}" if any(self._running) else "the forward"
             raise SpecError(f"{where} registers a gradient hook, but {_NO_CODE}: {_SCALE_GRADIENT}")
         return func(*args, **(kwargs or {}))
-
-
-def _leaves_of(tensor: Tensor) -> Iterator[Tensor]:
-    """The tensors that would get a gradient from it."""
-    seen, waiting = set(), [tensor.grad_fn]
-    while waiting:
-        if (function := waiting.pop()) is not None and function not in seen:
-            seen.add(function)
-            waiting += [earlier for earlier, _ in function.next_functions]
-            if hasattr(function, "variable"):
-                yield function.variable
 
 
 @contextmanager

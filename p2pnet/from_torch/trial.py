@@ -120,18 +120,25 @@ def _failing_layer(model: nn.Module, error: Exception) -> str:
     return f"layer {found}" if found else f"the forward of {type(model).__name__}"
 
 
+def backward_nodes(results: Iterable[Tensor]) -> Iterator[Any]:
+    """Yields each node of autograd's graph that a backward pass from these results would run."""
+    waiting: list[Any] = [result.grad_fn for result in results]
+    seen = {None}
+    while waiting:
+        if (node := waiting.pop()) not in seen:
+            seen.add(node)
+            yield node
+            waiting += [source for source, _ in node.next_functions]
+
+
 def trained_keys(model: nn.Module, results: Iterable[Tensor]) -> set[str]:
     """The names of the parameters that a backward pass from these results gives a gradient.
 
     Raises:
         SpecError: the pass would run an autograd.Function.
     """
-    waiting: list[Any] = [result.grad_fn for result in results]
-    seen, reached = {None}, set()
-    while waiting:
-        if (node := waiting.pop()) in seen:
-            continue
-        seen.add(node)
+    reached = set()
+    for node in backward_nodes(results):
         if isinstance(node, BackwardCFunction):
             name = type(node).__name__.removesuffix("Backward")
             raise SpecError(
@@ -140,7 +147,6 @@ def trained_keys(model: nn.Module, results: Iterable[Tensor]) -> set[str]:
                 "the gradient of g"
             )
         reached.add(id(getattr(node, "variable", None)))
-        waiting += [source for source, _ in node.next_functions]
     named = model.named_parameters(remove_duplicate=False)
     return {key for key, parameter in named if id(parameter) in reached}
 
