@@ -1,7 +1,7 @@
 """The same job on real nodes and on one machine, with most of the arithmetic replaced by waiting.
 
 The model is narrow, but its adapter has the tensors and the 2.4 million values of SmolLM2-135M's.
-An average sample takes `SAMPLE_S`, as 400 tokens of a 1B model do on eight cores. So one machine's
+An average sample takes seconds, as 400 tokens of a 1B model do on eight cores. So one machine's
 time is known exactly, and all else is p2pnet's own cost. The time runs from typing `train`, on
 nodes that have never trained, until that command ends.
 
@@ -24,14 +24,13 @@ from typing import Any
 
 from benchmarks.community.machines import JOB_S, EventLog, Machine, found_community, read_until
 from benchmarks.community.simulated import COMMUNITY, ONE
-from benchmarks.processes import Processes
+from benchmarks.processes import Failed, Processes
 from benchmarks.runtime import models
 from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.inspection.job_timeline import timeline_lines
 
-SAMPLE_S = 4.0  # on a machine of speed 1
 TRACES = Path("build", "traces")
 _TOKENS = 8  # of a sample of length 1; each letter is a token
 _RANKS = {models.NARROW: 88, models.SHALLOW: 168}  # for 2.4 million values
@@ -46,6 +45,7 @@ class Setup:
     Attributes:
         goal: the speed-up over a machine of speed 1.
         lengths: the samples have these relative lengths equally often.
+        sample_s: of an average sample, on a machine of speed 1.
     """
 
     name: str
@@ -58,6 +58,7 @@ class Setup:
     is_registered: bool = True
     has_home_links: bool = False
     model: str = models.NARROW
+    sample_s: float = 4.0
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,7 @@ class Outcome:
 _MIXED_SPEEDS = (2.0, 2.0, *(1.0, 2.0, 3.0) * 6)
 SETUPS = {
     "paced-registered": Setup("8 registered machines", 6.0),
+    "paced-short": Setup("6 registered machines", 4.3, 300, 12, speeds=(1.0,) * 6, sample_s=5.0),
     "paced-verified": Setup("8 invited machines, all verified", 3.6, is_registered=False),
     "paced-gradients": Setup("8 registered machines, rounds=1", 5.5, 800, 32, rounds="1"),
     "paced-mixed": Setup(
@@ -100,7 +102,7 @@ def measure(setup: Setup, directory: Path, run: Run) -> Results:
         remarks += [*_describe(found[-1]), f"its trace: {trace}"]
     times = {
         COMMUNITY: summarize([each.seconds for each in found]),
-        ONE: summarize([setup.samples * SAMPLE_S]),
+        ONE: summarize([setup.samples * setup.sample_s]),
     }
     name = f"{setup.name}: {setup.samples:,} samples in batches of {setup.batch}"
     line = Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=Goal(ratio_min=setup.goal))
@@ -110,7 +112,7 @@ def measure(setup: Setup, directory: Path, run: Run) -> Results:
 def _run(setup: Setup, directory: Path, model: Path, seed: int, trace: Path) -> Outcome:
     directory.mkdir()
     data = _write_samples(directory / "data.jsonl", setup, seed)
-    token_s, speeds = SAMPLE_S / _TOKENS / statistics.fmean(setup.lengths), iter(setup.speeds)
+    token_s, speeds = setup.sample_s / _TOKENS / statistics.fmean(setup.lengths), iter(setup.speeds)
     program = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", f"{__package__}.paced_node"]
     with (
         Processes(directory) as processes,
@@ -144,6 +146,8 @@ def _run(setup: Setup, directory: Path, model: Path, seed: int, trace: Path) -> 
         used = [each.node.cpu_s() - then for each, then in zip(members, before, strict=True)]
         timeline = trusted.run("status", _JOB)["timeline"]
         trusted.run("trace", _JOB, "--output", trace)
+    if timeline["activities"]["training"] < setup.samples * setup.sample_s / max(setup.speeds):
+        raise Failed("a node was not paced, since all have trained for less than the samples take")
     rounds = log.steps("round_begun")
     return Outcome(seconds, rounds[0][0] - began, len(rounds), used, timeline)
 
