@@ -68,7 +68,7 @@ class ChatModel:
         return len(example.prompt) + len(example.reply) <= self._generator.context
 
     async def scores(self, example: Example) -> Array:
-        """For each token of a reply, its loss and the likeliest token there. One at a time."""
+        """For each token of a reply, its loss and the likeliest token there."""
         completion = Completion(example.prompt, example.reply)
         return await self._scorer.score(*inputs_and_targets(completion))
 

@@ -201,8 +201,7 @@ async def _knows(model: ChatModel, examples: Sequence[Example], kind: str) -> li
         )
         return _Result(is_right, answer_in(model.chat, example) if is_right else None)
 
-    what = f"asking {model.graph.name} the {kind} examples"
-    return await in_batches(what, examples, knows, at_once=1)
+    return await in_batches(f"asking {model.graph.name} the {kind} examples", examples, knows)
 
 
 async def _add_wrong_replies(
@@ -226,7 +225,7 @@ async def _conversations(model: ChatModel, examples: Sequence[Example]) -> list[
 
 async def _loss(model: ChatModel, conversations: Sequence[Example]) -> float:
     """The mean over the tokens of their replies."""
-    scores = await in_batches("measuring the drift", conversations, model.scores, at_once=1)
+    scores = await in_batches("measuring the drift", conversations, model.scores)
     losses = [loss for each in scores for loss in each[:, 0]]
     return math.fsum(losses) / max(1, len(losses))
 
