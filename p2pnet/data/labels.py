@@ -170,7 +170,7 @@ def places(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
 
 
 def reorder_columns(x: Array, columns: Sequence[str], known: Sequence[str], whose: str) -> Array:
-    """Reorders a table's columns to match `known`. If no name matches, the order is unchanged.
+    """Reorders a table's columns to match `known`. Those without names are matched by position.
 
     `whose` names the owner of `known` in messages.
 
@@ -181,7 +181,7 @@ def reorder_columns(x: Array, columns: Sequence[str], known: Sequence[str], whos
     if not (columns and known) or order == list(range(len(columns))):
         return x
     missing = [name for name, at in zip(known, order, strict=True) if at < 0]
-    if len(missing) == len(known):
+    if len(missing) == len(known) and (_are_letters(columns) or _are_letters(known)):
         log.warning(
             "%s has the columns %s: the data's columns %s are matched to them by position",
             whose, quoted(known), quoted(columns),
@@ -195,6 +195,11 @@ def reorder_columns(x: Array, columns: Sequence[str], known: Sequence[str], whos
     if x.shape[1:] != (len(columns),):
         raise UsageError(f"the columns must come in the order that {whose} has: {quoted(known)}")
     return x[:, order]
+
+
+def _are_letters(columns: Sequence[str]) -> bool:
+    """Whether these are the names that a table without a header gets."""
+    return all(re.fullmatch("[A-Z]{1,3}", name) for name in columns)
 
 
 def quoted(names: Sequence[str]) -> str:

@@ -327,13 +327,20 @@ def test_missing_or_duplicate_column_names(tmp_path: Path) -> None:
     assert found.x.tolist() == [[1, 2, 3], [4, 5, 6]]  # without the rows' names
 
 
-def test_data_without_a_networks_columns_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+def test_data_without_a_networks_columns_is_refused() -> None:
     x = np.array([[1, 2]])
     assert reorder_columns(x, ["b", "c", "A"][::2], ["a", "b"], "net").tolist() == [[2, 1]]
     with pytest.raises(UsageError, match=r"net has the columns 'a', 'b', but .* 'c': 'b' missing"):
         reorder_columns(x, ["a", "c"], ["a", "b"], "net")
-    assert reorder_columns(x, ["u", "v"], ["a", "b"], "net") is x
-    assert "'u', 'v' are matched to them" in caplog.text
+    with pytest.raises(UsageError, match="the data has 'u', 'v': 'a', 'b' missing"):
+        reorder_columns(x, ["u", "v"], ["a", "b"], "net")
+
+
+def test_columns_without_a_header_are_matched_by_position(caplog: pytest.LogCaptureFixture) -> None:
+    x = np.array([[1, 2]])
+    assert reorder_columns(x, ["A", "C"], ["rooms", "area"], "net") is x
+    assert reorder_columns(x, ["rooms", "area"], ["A", "C"], "net") is x
+    assert "'A', 'C' are matched to them" in caplog.text
 
 
 def test_text_columns_are_reported_with_the_option_to_omit_them(tmp_path: Path) -> None:
