@@ -61,6 +61,7 @@ from p2pnet.training.small_jobs import (
     automatic_options,
     has_recipe,
     may_add_data,
+    repeat_prompts,
     state_task,
     warn_of_unused_auto,
 )
@@ -304,6 +305,7 @@ class NetworkTrainer(NetworkBase):
             epoch, set_aside = job.epoch, job.held_out
         await state_task(network.session, graph, terms, data)
         terms.dataset, samples = await epoch.upload(network.session, network.owner(), graph)
+        repeat_prompts(terms, samples, options)
         jobs.preset_schedule(graph, terms, samples, options)
         if set_aside is not None:
             await self._hold_out(terms, set_aside, samples)
@@ -348,7 +350,7 @@ class NetworkTrainer(NetworkBase):
             after: another network. This job is queued until that one's job has ended.
             epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
                 For a language model with a `max_length`, the default batch size is 8; for GRPO 4.
-                With `epochs="auto"`, conversations are repeated as in `fine_tune`.
+                With `epochs="auto"`, conversations and prompts are repeated as in `fine_tune`.
             rehearsal: how many of the model's own conversations each step rehearses, so that an
                 adapter keeps what it knew; by default 0. With "auto", as in `fine_tune`.
             seed: for shuffling the samples; by default 0.

@@ -71,7 +71,7 @@ def training_options(
         ),
         click.option(
             "--epochs", type=Integer(1), default=1,
-            show_default="1; for an adapter's conversations or task, enough to learn them",
+            show_default="1; for an adapter's conversations, task or grpo, enough to learn",
             help="The number of passes over the data.",
         ),
         click.option(

@@ -40,7 +40,7 @@ from p2pnet.training.jobs import terms_of
 from p2pnet.training.small_jobs import (
     AUTOMATIC,
     RECIPE_OPTIONS,
-    has_recipe,
+    may_be_automatic,
     recipe_for,
 )
 from p2pnet.training.task_recipe import SMALL_TASK_EPOCHS, TASK_BATCH_SIZE, TASK_LR_FACTOR
@@ -80,7 +80,7 @@ class FineTuning:
 
     def options_for(self, trained: CompiledGraph) -> dict[str, Any]:
         """The options of `train` and `begin_job`: the recipe decides whatever was not given."""
-        defaults = RECIPE_OPTIONS if has_recipe(trained, terms_of(**self.options)) else ()
+        defaults = may_be_automatic(trained, terms_of(**self.options))
         return {**dict.fromkeys(defaults, AUTOMATIC), **self.options}
 
 

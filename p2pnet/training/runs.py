@@ -297,11 +297,11 @@ async def earlier_recipe(network: NetworkHandle, options: Mapping[str, Any]) -> 
     if not saved or saved.get("version") not in (None, "0.6.0"):  # the first to write its version
         return {}
     graph, defaults = await network.graph(), dict[str, Any]()
+    is_grpo = options.get("objective") == GRPO
     if graph.training_version <= 2 and graph.has_usual_schedule:  # a network from before 0.4.0
-        is_grpo = options.get("objective") == GRPO
         defaults = {"schedule": CONSTANT, **(_GRPO_SIZES_OF_0_3 if is_grpo else {})}
     chosen = {name: value for name, value in defaults.items() if options.get(name) is None}
-    if "version" in saved or not (names := automatic_options(options)):
+    if ("version" in saved and not is_grpo) or not (names := automatic_options(options)):
         return chosen
     job = begun((await network.status()).job.begin)
     values = {"epochs": job.epochs, "rehearsal": job.rehearsal.per_step}

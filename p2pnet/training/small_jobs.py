@@ -1,4 +1,4 @@
-"""Applies the `recipe` to an adapter's job on conversations, or warns that a job is too small."""
+"""Makes an adapter's job long enough, by the `recipe` or for GRPO, or warns that it is not."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.log.jobs import GRPO
 from p2pnet.training.data.new_examples import Changes, changes_since
 from p2pnet.training.data.repeated_data import JobData, data_by_recipe, data_to_continue
 from p2pnet.training.data.training_data import TokenizedPart, TrainingData
@@ -39,6 +40,9 @@ logger = logging.getLogger(__name__)
 # At `NARROW_LR`, an adapter of SmolLM2-135M then learns a few facts. In fewer than three rounds,
 # volunteers would hardly make up for the verification of the last one.
 STEPS_MIN = 30
+# A small model's replies are rarely right at first, so few groups have a signal. On one task,
+# SmolLM2-135M's held-out reward had not risen after 16 steps, and was four times as high after 32.
+GRPO_STEPS_MIN = 48
 
 AUTOMATIC: Final = "auto"
 RECIPE_OPTIONS: Final = ("epochs", "rehearsal")  # which may be `AUTOMATIC`
@@ -131,15 +135,23 @@ def is_by_recipe(options: Mapping[str, Any]) -> bool:
 
 
 def has_recipe(graph: CompiledGraph, terms: log_pb2.JobBegin) -> bool:
-    """Whether `AUTOMATIC` can apply to a job."""
+    """Whether the recipe can apply to a job."""
     return can_rehearse(graph) and not terms.HasField("objective")
+
+
+def may_be_automatic(graph: CompiledGraph, terms: log_pb2.JobBegin) -> tuple[str, ...]:
+    """The names of the options that can be `AUTOMATIC` in a job."""
+    if terms.objective.kind == GRPO:
+        return ("epochs",)
+    return RECIPE_OPTIONS if has_recipe(graph, terms) else ()
 
 
 def warn_of_unused_auto(
     graph: CompiledGraph, terms: log_pb2.JobBegin, options: Mapping[str, Any]
 ) -> None:
     """Logs a warning if `AUTOMATIC` is given, but cannot apply."""
-    if (names := automatic_options(options)) and not has_recipe(graph, terms):
+    usable = may_be_automatic(graph, terms)
+    if names := [name for name in automatic_options(options) if name not in usable]:
         logger.warning(
             '"auto" does not apply to this job of %s, so it gets the default %s: it needs an '
             "adapter that learns conversations in rounds, which a model's `fine_tune` creates",
@@ -180,9 +192,7 @@ async def apply_recipe(
         return JobData(data, terms.epochs)
     samples = len((await data.samples(session, graph))[1])
     if is_validated := options.get("validation") is not None:
-        in_pass = math.ceil(samples / terms.batch_size)
-        passes_between = math.ceil(_VALIDATED_EVERY_MIN / in_pass)
-        terms.validate_every = terms.validate_every or passes_between * in_pass
+        _space_validations(terms, samples)
     holds_out = has_table and not is_validated and bool((await session.policy()).community_id)
     if not terms.HasField("rehearsal"):
         recipe = recipe._replace(facts=())
@@ -200,6 +210,22 @@ async def apply_recipe(
     if job.epoch is not data:
         terms.batch_size = min(terms.batch_size, samples)
     return job
+
+
+def repeat_prompts(terms: log_pb2.JobBegin, prompts: int, options: Mapping[str, Any]) -> None:
+    """Gives a GRPO job enough epochs to learn from, if `options` leave them `AUTOMATIC`."""
+    if terms.objective.kind != GRPO or options.get("epochs") != AUTOMATIC:
+        return
+    terms.epochs = math.ceil(GRPO_STEPS_MIN / math.ceil(prompts / terms.batch_size))
+    if terms.epochs > 1 and options.get("validation") is not None:
+        _space_validations(terms, prompts)
+
+
+def _space_validations(terms: log_pb2.JobBegin, samples: int) -> None:
+    """Validates after whole passes over repeated data, but not after every short one."""
+    in_pass = math.ceil(samples / terms.batch_size)
+    passes_between = math.ceil(_VALIDATED_EVERY_MIN / in_pass)
+    terms.validate_every = terms.validate_every or passes_between * in_pass
 
 
 async def continued_data(

@@ -21,6 +21,7 @@ from p2pnet.log.jobs import NO_TERMS, begun
 from p2pnet.rounds import rounds as round_rules
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
 from p2pnet.rounds.algorithm.outer_step import apply_outer_step
+from p2pnet.training import runs
 from p2pnet.training.audit import audit
 from p2pnet.training.reward_check import has_not_improved
 
@@ -36,6 +37,27 @@ async def test_by_default_each_step_has_fresh_replies(
         adapter = await base.fine_tune(prompts(range(12)), epochs=1, **GRPO)
         rounds = (await adapter.status()).job.rollouts
     assert [(each.step, each.groups) for each in rounds] == [(step, 2) for step in range(1, 7)]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("count", "given", "expected"),
+    [
+        (2, {}, (48, 48, 10)),
+        (32, {}, (3, 48, 16)),
+        (94, {}, (2, 94, 47)),
+        (96, {}, (1, 48, 48)),
+        (32, {"epochs": 1}, (1, 16, 16)),
+    ],
+)
+async def test_few_prompts_are_repeated(
+    tmp_path: Path, count: int, given: dict[str, int], expected: tuple[int, int, int]
+) -> None:
+    options = {**GRPO, **given, "validation": prompts([99]), "detach": True}
+    async with imported(tmp_path) as (_, base):
+        adapter = await base.fine_tune(prompts(range(count)), **options)
+        job = begun((await adapter.status()).job.begin)
+    assert (job.epochs, job.steps, job.validate_every) == expected
 
 
 @pytest.mark.medium
@@ -79,6 +101,25 @@ async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
     assert digests[0] == digests[1]
     assert details[0] == details[1]  # a resumed job keeps the score from its start
     assert "on 8 held-out prompts has risen from" in details[0]
+
+
+@pytest.mark.more
+async def test_a_job_of_an_earlier_release_resumes_with_its_one_epoch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data, options = prompts(range(16)), {**GRPO, "group_size": 4, "schedule": "wsd"}
+    async with imported(tmp_path) as (swarm, base):
+        slow_down(swarm["a"], 1.0)
+        with monkeypatch.context() as earlier:
+            earlier.setattr(runs, "VERSION", "0.6.0")
+            run = asyncio.create_task(base.fine_tune(data, epochs=1, **options))
+            await swarm.until(lambda: swarm["a"].host.compute.steps == 4)
+        run.cancel()
+        await asyncio.gather(run, return_exceptions=True)
+
+        status = await (await base.fine_tune(data, **options)).status()
+    assert begun(status.job.begin).done
+    assert status.committed_step == 8
 
 
 @pytest.mark.more
