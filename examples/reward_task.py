@@ -1,6 +1,6 @@
 """Writes simple questions, to show that GRPO teaches a model to answer them.
 
-    python examples/reward_task.py [SEED] [--task colors|boxes|owners|reasons]
+    python examples/reward_task.py [SEED] [--task colors|boxes|larger|owners|reasons]
 
 problems.jsonl is for training. held_out.jsonl has other problems, for validation.
 """
@@ -32,6 +32,11 @@ def boxes() -> Iterator[tuple[str, str]]:
             yield f"{facts} How many are in the {color} box?", str(nails)
 
 
+def larger() -> Iterator[tuple[str, str]]:
+    for numbers in permutations(range(10, 100), 2):
+        yield "Which is larger, {} or {}?".format(*numbers), str(max(numbers))
+
+
 def owners() -> Iterator[tuple[str, str]]:
     for names, things in product(permutations(NAMES, 2), permutations(THINGS, 2)):
         facts = f"{names[0]} has a {things[0]} and {names[1]} has a {things[1]}."
@@ -45,7 +50,7 @@ def reasons() -> Iterator[tuple[str, str]]:
         yield f"Why might {name} want a {color} {thing}? Answer briefly.", ""
 
 
-TASKS = {"colors": colors, "boxes": boxes, "owners": owners, "reasons": reasons}
+TASKS = {"colors": colors, "boxes": boxes, "larger": larger, "owners": owners, "reasons": reasons}
 
 
 def main(seed: int = 0, task: str = "colors") -> None:

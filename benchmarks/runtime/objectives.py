@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.processes import Processes, Skipped
+from benchmarks.processes import Process, Processes, Skipped
 from benchmarks.runtime.finetune import RANK, WAIT_S, Data, Measured, Trainers, smol
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
@@ -100,8 +100,6 @@ def _measure(
     rival: Mapping[str, Any],
 ) -> tuple[list[Measured], Measured, str]:
     """Runs p2pnet's jobs and then TRL's. Returns their measurements, and a remark."""
-    if not (_INSTALLED / "trl").exists():
-        raise Skipped("TRL is not installed: run `make trl`")
     model, remark = smol(directory, run)
     data = Data(directory / "data.jsonl", len(rows), len(rows))
     data.path.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
@@ -114,16 +112,21 @@ def _measure(
             for adapter, flags in zip(adapters, jobs, strict=True)
         ]
         swarm.end()
-        python = "env", f"PYTHONPATH={_INSTALLED}", sys.executable, "-m"
-        trl = processes.start(
-            [*python, "benchmarks.peers.trl_trainer", str(model), str(RANK)], ROOT
-        )
-        version = json.loads(trl.line(WAIT_S))["version"]
+        trl, version = start_trl(processes, model)
         settings = {"output_dir": str(directory / "trl"), "learning_rate": _LR}
         settings |= {"num_train_epochs": run.rounds, **rival["settings"]}
         cpu_s = trl.ask("train", WAIT_S, rows=rows, **{**rival, "settings": settings})["cpu_s"]
         theirs = Measured(len(rows), cpu_s, trl.peak_bytes())
     return ours, theirs, f"{remark} TRL {version} has its defaults, but computes in float32."
+
+
+def start_trl(processes: Processes, model: Path) -> tuple[Process, str]:
+    """Starts `benchmarks.peers.trl_trainer`, and returns TRL's version too. Raises `Skipped`."""
+    if not (_INSTALLED / "trl").exists():
+        raise Skipped("TRL is not installed: run `make trl`")
+    python = "env", f"PYTHONPATH={_INSTALLED}", sys.executable, "-m"
+    trl = processes.start([*python, "benchmarks.peers.trl_trainer", str(model), str(RANK)], ROOT)
+    return trl, json.loads(trl.line(WAIT_S))["version"]
 
 
 def _speed(name: str, ours: Measured, theirs: Measured, ratio_min: float) -> Line:
