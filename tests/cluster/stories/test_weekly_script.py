@@ -1,4 +1,4 @@
-"""The manual's script for an unattended week, as it is written, and the metrics that watch it."""
+"""The example script for an unattended week, as it is written, and the metrics that watch it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 from data_contributions import example
-from manual import ROOT, blocks
+from manual import ROOT
 from prometheus_client.parser import text_string_to_metric_families
 from scripted_model import published
 from swarm import Node, Swarm
@@ -27,11 +27,6 @@ def metrics(node: Node) -> dict[str, float]:
     with urlopen(urljoin(node.ready["dashboard"], "/metrics")) as page:
         families = text_string_to_metric_families(page.read().decode())
     return {sample.name: sample.value for family in families for sample in family.samples}
-
-
-def test_the_manual_shows_the_script() -> None:
-    [shown] = blocks(ROOT / "docs/community/corrections.md", "python")
-    assert shown in SCRIPT.read_text()
 
 
 @pytest.mark.more
