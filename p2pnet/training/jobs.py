@@ -51,6 +51,7 @@ from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.readers import may_read_dataset, who_reads_dataset
 from p2pnet.training.job_memory import check_job_fits, job_memory_bytes
 from p2pnet.training.job_queue import earlier_failure
+from p2pnet.training.recipe import CONTINUED_WARMUP
 from p2pnet.training.small_jobs import AUTOMATIC, warn_if_small
 from p2pnet.training.strategy_choice import strategy_of
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
@@ -176,7 +177,9 @@ def preset_schedule(
     """Gives a language model's job in rounds its default schedule, unless it names one."""
     if graph.has_usual_schedule and options.get("schedule") is None:
         steps = terms.epochs * steps_in_epoch(graph, samples, terms.batch_size)
-        usual = usual_schedule(steps, options.get("warmup"))
+        if (warmup := options.get("warmup")) is None and terms.rehearsal.keeps_base:
+            warmup = CONTINUED_WARMUP
+        usual = usual_schedule(steps, warmup)
         terms.schedule.CopyFrom(log_pb2.Schedule(**dataclasses.asdict(usual)))
 
 

@@ -30,6 +30,11 @@ FACT_TOKENS_MAX, FEW_REPLY_TOKENS = 40, 10_000  # of the mean reply, and of all
 REHEARSED_PER_STEP = 4  # or half a batch, if that is more
 # An adapter that continues another has few steps, and those need more repetitions.
 NEW_REPETITIONS, CONTINUED_STEPS_MIN = 24, 15
+# Its optimizer starts anew, and at the full learning rate those steps cost earlier facts.
+CONTINUED_LR_FACTOR, CONTINUED_WARMUP = 0.4, 3
+# Of an earlier example: as written, and then varied. If only new questions are varied, the model
+# learns to give a new reply to any unfamiliar wording.
+_REPLAYS_MIN = 2
 # When 40 corrections were continued to 100, SmolLM2-135M knew 57 in other words instead of 78.
 ADDED_SHARE_MAX = 0.25  # of the examples of the last job from the base model
 _CONTINUED_COST_MAX = 0.5  # of a job from the base model
@@ -125,7 +130,7 @@ def continued_recipe(
     """The recipe for an adapter that knows the `earlier` samples; None if it saves too little.
 
     Those are its last dataset, and at least half of the job: with a third, some were forgotten.
-    Each is replayed, so the job's data also says all that the adapter has learned.
+    Each is replayed as written, so the job's data also says all that the adapter has learned.
 
     Args:
         whole, samples: the recipe from the base model, and the sizes of its datasets.
@@ -133,7 +138,7 @@ def continued_recipe(
     weights = [max(1.0, NEW_REPETITIONS * each.weight) for each in new]
     taught = sum(weight * each.samples for weight, each in zip(weights, new, strict=True))
     batch = min(batch_size, sum(samples))
-    replayed = max(earlier, taught, CONTINUED_STEPS_MIN * batch - taught)
+    replayed = max(_REPLAYS_MIN * earlier, taught, CONTINUED_STEPS_MIN * batch - taught)
     from_base = sum(weight * count for weight, count in zip(whole.weights, samples, strict=True))
     if taught + replayed > _CONTINUED_COST_MAX * from_base:
         return None

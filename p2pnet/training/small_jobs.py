@@ -25,6 +25,7 @@ from p2pnet.training.data.new_examples import Changes, changes_since
 from p2pnet.training.data.repeated_data import JobData, data_by_recipe, data_to_continue
 from p2pnet.training.data.training_data import TokenizedPart, TrainingData
 from p2pnet.training.recipe import (
+    CONTINUED_LR_FACTOR,
     UNREPEATED_SAMPLES,
     DatasetSize,
     Recipe,
@@ -201,8 +202,10 @@ async def apply_recipe(
         job = await continued_data(session, graph, data, terms.batch_size, continued)
     if job is None:
         job = await data_by_recipe(session, graph, data, recipe, holds_out=holds_out)
-    else:  # otherwise what each week forgets would add up
-        terms.rehearsal.keeps_base = True
+    else:
+        terms.rehearsal.keeps_base = True  # otherwise what each week forgets would add up
+        if not terms.HasField("lr"):
+            terms.lr = CONTINUED_LR_FACTOR * cast("float", graph.optimizer.config["lr"])
     terms.epochs = job.epochs
     if job.facts:
         terms.facts.rows.extend(job.facts)

@@ -26,6 +26,7 @@ from p2pnet.client.log_reading import history_of
 from p2pnet.dashboard.governing.actions import Train
 from p2pnet.errors import UsageError
 from p2pnet.log import new_entries
+from p2pnet.log.jobs import begun
 from p2pnet.log.unverified_updates import with_unverified
 from p2pnet.training import fact_check, recipe
 from p2pnet.training.adapter_plan import plan_adapter
@@ -110,6 +111,8 @@ async def test_small_weeks_continue_until_the_data_has_grown(
             assert f"week{week} continues the adapter of {last}, with 1 new example" in caplog.text
             assert f"in {planned['steps']} steps" in caplog.text
             assert await club.replies(known) == known
+            job = begun((await tuned.status()).job.begin)
+            assert (job.lr, job.schedule.warmup) == (pytest.approx(0.008), 3)
         assert (await tuned.audit(await club.founder.training_mix())).verdict == "same"
         await (await club.bob.network("club")).export(tmp_path / "exported")
         assert last in (tmp_path / "exported" / "README.md").read_text()

@@ -146,7 +146,7 @@ def test_a_shared_preamble_counts_once(preamble: int, rows: int) -> None:
 
 @pytest.mark.parametrize(
     ("new", "earlier", "steps"),
-    [(1, 4, 15), (2, 20, 15), (4, 100, 25), (10, 100, 60), (25, 100, None), (500, 3000, None)],
+    [(1, 4, 15), (2, 20, 15), (4, 100, 37), (10, 100, 60), (25, 100, None), (500, 3000, None)],
 )
 def test_a_continued_job_costs_what_is_new(new: int, earlier: int, steps: int | None) -> None:
     whole = choose_recipe([DatasetSize(new + earlier, True, are_facts=True)], 8)
@@ -156,5 +156,5 @@ def test_a_continued_job_costs_what_is_new(new: int, earlier: int, steps: int | 
         return
     samples = weighted_count(new, found.weights[0]) + weighted_count(earlier, found.weights[1])
     assert math.ceil(samples / min(8, new + earlier)) == steps
-    assert found.weights[0] == 24 > found.weights[1] >= 1
+    assert found.weights[0] == 24 > found.weights[1] >= 2
     assert (found.rehearsal, found.facts) == (whole.rehearsal, (0, 1))
