@@ -1,8 +1,9 @@
 """What GRPO teaches SmolLM2-135M with the default flags, on the tasks of examples/reward_task.py.
 
 Each of `--rounds` is a seed, for the problems and for the job. A reward is the mean over greedy
-replies to held-out problems. TRL's `GRPOTrainer` learns the first task's first seed too, with the
-same settings, which tells a fault of p2pnet's from a poor default.
+replies to held-out problems. One more job is also given to TRL's `GRPOTrainer`, with the same
+settings, which tells a fault of p2pnet's from a poor default. Its replies are short, since with the
+default length TRL would take an hour.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ REWARDS = {
     "larger": "number",
 }
 PROBLEMS = 64  # for training, and as many are held out
-_BEFORE = "before"
+_BEFORE, _SHORT_REPLY_TOKENS = "before", 16
 
 
 @dataclass(frozen=True)
@@ -75,24 +76,32 @@ def measure(directory: Path, run: Run) -> Results:
         node.finish("import", model, "--name", "smol")
         for problems in jobs:
             problems.write()
-            before, after, reply = _train(node, problems)
-            lines.append(_line(problems, P2PNET, before, after))
+            before, after, reply = _train(node, problems, problems.folder.name)
+            lines.append(_line(problems, before, after))
             remarks.append(f"{lines[-1].name}: {before:.2f} to {after:.2f}; it replies {reply!r}")
             print(remarks[-1], file=sys.stderr, flush=True)
+        before, after, _ = _train(node, jobs[0], "short", "--reply-length", _SHORT_REPLY_TOKENS)
         trl, _ = start_trl(processes, model)
-        found = trl.ask("learn", JOB_S, **_for_trl(jobs[0]))
-    lines.append(_line(jobs[0], TRL, found["before"], found["after"]))
-    return Results(lines, [*remarks, f"TRL's model replies {found['reply']!r}"])
+        theirs = trl.ask("learn", JOB_S, **_for_trl(jobs[0]))
+    figures = {P2PNET: summarize([after]), TRL: summarize([theirs["after"]])}
+    lines.append(Line(f"{lines[0].name}, short replies", "reward", figures, TRL))
+    remarks.append(
+        f"With short replies, p2pnet began at {before:.2f} and TRL at {theirs['before']:.2f}, "
+        f"whose model replies {theirs['reply']!r}"
+    )
+    return Results(lines, remarks)
 
 
-def _train(node: Machine, problems: _Problems) -> tuple[float, float, str]:
+def _train(
+    node: Machine, problems: _Problems, name: str, *flags: object
+) -> tuple[float, float, str]:
     """The held-out reward before and after a job, and the reply to one of those problems."""
-    name = problems.folder.name
     node.finish(
         *("train", "smol", "--adapter", "r=8", "--name", name, "--seed", problems.seed),
         *("--objective", "grpo", "--reward", REWARDS[problems.task]),
         *("--data", problems.ref("problems"), "--validate", problems.ref("held_out")),
         *("--validate-every", GRPO_STEPS_MIN),  # which only saves time
+        *flags,
     )
     job = node.run("status", name)["job"]
     question = problems.rows("held_out")[0]["prompt"]
@@ -102,7 +111,7 @@ def _train(node: Machine, problems: _Problems) -> tuple[float, float, str]:
 
 
 def _for_trl(problems: _Problems) -> dict[str, Any]:
-    """p2pnet's defaults, as the arguments of the peer's `learn`."""
+    """The settings of p2pnet's job with short replies, as the arguments of the peer's `learn`."""
     reward, warmup = REWARDS[problems.task], usual_schedule(GRPO_STEPS_MIN, None).warmup
     terms = objective_terms({"objective": "grpo", "reward": reward})
     settings = {
@@ -110,7 +119,7 @@ def _for_trl(problems: _Problems) -> dict[str, Any]:
         "max_steps": GRPO_STEPS_MIN,
         "per_device_train_batch_size": GRPO_BATCH_SIZE * terms.group_size,
         "num_generations": terms.group_size,
-        "max_completion_length": terms.reply_tokens,
+        "max_completion_length": _SHORT_REPLY_TOKENS,
         "learning_rate": NARROW_LR,
         "weight_decay": 0.01,
         "warmup_steps": warmup,
@@ -129,7 +138,7 @@ def _for_trl(problems: _Problems) -> dict[str, Any]:
     }
 
 
-def _line(problems: _Problems, who: str, before: float, after: float) -> Line:
-    figures = {who: summarize([after]), _BEFORE: summarize([before])}
-    goal = Goal(value_min=before + 1 / problems.count) if who == P2PNET else None
-    return Line(f"{problems.task}, seed {problems.seed}", "reward", figures, _BEFORE, goal, who)
+def _line(problems: _Problems, before: float, after: float) -> Line:
+    figures = {P2PNET: summarize([after]), _BEFORE: summarize([before])}
+    goal = Goal(value_min=before + 1 / problems.count)
+    return Line(f"{problems.task}, seed {problems.seed}", "reward", figures, _BEFORE, goal)
