@@ -68,9 +68,11 @@ async def test_table_columns_may_be_reordered(tmp_path: Path) -> None:
         await net.train(str(first))
         async with Another(swarm, tmp_path) as program:
             again = await program.network("small")
-            for ref in (second, other):
-                assert (await again.samples(str(ref)))[0].tolist() == [[1, 2, 3, 4, 5, 6]]
-                assert (await again.inputs(str(ref))).tolist() == [[1, 2, 3, 4, 5, 6]]
+            assert (await again.samples(str(second)))[0].tolist() == [[1, 2, 3, 4, 5, 6]]
+            assert (await again.inputs(str(second))).tolist() == [[1, 2, 3, 4, 5, 6]]
+            for read in (again.samples, again.inputs):
+                with pytest.raises(UsageError, match="'f' missing"):
+                    await read(str(other))
         await client.register_data("second", str(second))
         assert (await net.samples("second"))[0].tolist() == [[1, 2, 3, 4, 5, 6]]
 
