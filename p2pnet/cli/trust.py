@@ -123,10 +123,7 @@ def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
     PEER is a peer id or a machine's name. In a community, one governor revokes the credentials of
     all governors. JSON: {"peer_id", "authority"}.
     """
-    from p2pnet.base.clock import wall_ms
     from p2pnet.client import signed_lists
-    from p2pnet.records.service import OWNERS_MAX, REVOKED, make_payload, parse_public_key, sign
-    from p2pnet.v1.records_pb2 import SignedService
 
     with common.query() as client:
         community = client.run(client.session.community())
@@ -137,24 +134,11 @@ def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
                 f"{host} is a trusted node, which needs no credential: remove it first, with "
                 f"`p2pnet propose --remove-trusted {host.peer_id}`"
             )
-        version, gone = client.run(signed_lists.revoked(client.session, authority.peer_id))
-        owners = set(map(parse_public_key, (*gone, host.peer_id)))
-        if len(owners) > OWNERS_MAX:
-            raise UsageError(f"one authority can revoke {OWNERS_MAX} hosts: use another key")
-        payload = make_payload(
-            REVOKED,
-            1,
-            [authority.public_key],
-            version=version + 1,
-            owners=sorted(owners),
-            issued_at_ms=wall_ms(),
-        )
-        signed = SignedService(payload=payload, signatures=[sign(payload, authority)])
-        client.run(signed_lists.publish(client.session, signed))
+        added = client.run(signed_lists.revoke(client.session, authority, [host.peer_id]))
         members = client.run(client.session.live_member_records())
     plain_members = [each.peer_id for each in members if not each.capabilities.credentials]
     text = f"{host.peer_id} no longer has a credential."
-    if host.peer_id in gone:
+    if not added:
         text = f"{host.peer_id} was revoked already: nothing has changed."
     elif governed and host.peer_id in plain_members:
         text = (

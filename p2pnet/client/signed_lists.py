@@ -11,10 +11,12 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import KeyPair
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.tasks import all_of, call_each
 from p2pnet.client.connection import Connection, online_trusted
-from p2pnet.errors import P2PNetError, RemoteError, UnreachableError
+from p2pnet.errors import P2PNetError, RemoteError, UnreachableError, UsageError
 from p2pnet.records.credentials import revocations_id
 from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
@@ -22,7 +24,14 @@ from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import board_id, id_of, version_id
 from p2pnet.records.release_numbers import numbered, select
-from p2pnet.records.service import Service
+from p2pnet.records.service import (
+    OWNERS_MAX,
+    REVOKED,
+    Service,
+    make_payload,
+    parse_public_key,
+    sign,
+)
 from p2pnet.v1 import control_pb2, records_pb2
 from p2pnet.v1.invitations_pb2 import ListBansRequest
 
@@ -137,12 +146,25 @@ async def pinned(connection: Connection) -> dict[str, Any] | None:
     return shown
 
 
-async def revoked(connection: Connection, authority: str) -> tuple[int, list[str]]:
-    """Returns the version of an authority's latest revocation list (or 0) and the revoked peers."""
-    place = revocations_id(authority)
+async def revoke(connection: Connection, authority: KeyPair, hosts: Iterable[str]) -> set[str]:
+    """Publishes an authority's revocation list with these hosts. Returns those that are new in it.
+
+    Raises:
+        UsageError: the list has no room for them.
+    """
+    place = revocations_id(authority.peer_id)
     known = await find(connection, place)
-    version = max((service.version for service in known.of(place)), default=0)
-    return version, sorted(known.owners(place))
+    added = set(hosts) - known.owners(place)
+    owners = sorted(map(parse_public_key, known.owners(place) | added))
+    if len(owners) > OWNERS_MAX:
+        raise UsageError(f"one authority can revoke {OWNERS_MAX} hosts: use another key")
+    version = 1 + max((service.version for service in known.of(place)), default=0)
+    payload = make_payload(
+        REVOKED, 1, [authority.public_key], version=version, owners=owners, issued_at_ms=wall_ms()
+    )
+    signed = records_pb2.SignedService(payload=payload, signatures=[sign(payload, authority)])
+    await publish(connection, signed)
+    return added
 
 
 async def revoked_by(connection: Connection, authorities: Sequence[str]) -> frozenset[str]:

@@ -16,6 +16,7 @@ from round_jobs import BATCH, EPOCHS, ROUNDS
 from round_jobs import data as round_data
 from small_network import SMALL
 
+from p2pnet.client.signed_lists import revoke, revoked_by
 from p2pnet.community.charters import charters
 from p2pnet.community.migration import migration
 from p2pnet.community.releases import releases
@@ -24,8 +25,8 @@ from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UnreachableEr
 from p2pnet.records.charter import Changes
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.member_keys import UnconfirmedError, fingerprint
-from p2pnet.records.service import REVOKED, make_payload, parse_public_key, sign
-from p2pnet.v1 import log_pb2, records_pb2
+from p2pnet.records.service import OWNERS_MAX
+from p2pnet.v1 import log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -202,19 +203,45 @@ async def test_a_lift_survives_the_replacement_of_all_trusted_nodes(tmp_path: Pa
         assert [row["peer_id"] for row in await moved.quarantined()] == club.ids("y")
 
 
-async def test_removing_a_governor_names_the_hosts_whose_revocation_lapses(
+async def with_two_governors(swarm: FedSwarm) -> Club:
+    """Bob has revoked x and y, and the founder y."""
+    club = Club(swarm, "a")
+    await club.founder.propose(add_governors=club.bob.owner().peer_id, threshold=1)
+    for user, hosts in ((club.bob, "xy"), (club.founder, "y")):
+        await revoke(user.session, user.owner(), club.ids(hosts))
+    return club
+
+
+async def test_a_removed_governors_revocations_stay_in_force(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with FedSwarm(tmp_path, "axyz") as swarm:
-        club = Club(swarm, "a")
-        founder, bob = club.founder, club.bob
-        await founder.propose(add_governors=bob.owner().peer_id, threshold=1)
-        for user, hosts in ((bob, "xy"), (founder, "y")):
-            key, owners = user.owner(), list(map(parse_public_key, club.ids(hosts)))
-            payload = make_payload(REVOKED, 1, [key.public_key], version=1, owners=sorted(owners))
-            signed = records_pb2.SignedService(payload=payload, signatures=[sign(payload, key)])
-            user.session.lists.add(signed)
-        await founder.propose(remove_governors=bob.owner().peer_id)
+        club = await with_two_governors(swarm)
+        await club.founder.propose(remove_governors=club.bob.owner().peer_id)
+        remaining = [club.founder.owner().peer_id]
+        assert await revoked_by(club.founder.session, remaining) == {*club.ids("xy")}
+        assert f"governor's revocation of {swarm['x'].peer_id}\n" in caplog.text
+        assert "lapse" not in caplog.text
+
+
+async def test_a_resigning_governor_is_told_which_revocations_lapse(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with FedSwarm(tmp_path, "axyz") as swarm:
+        club = await with_two_governors(swarm)
+        await club.bob.propose(remove_governors=club.bob.owner().peer_id)
+        assert f"another governor's credential: {swarm['x'].peer_id}. To" in caplog.text
+
+
+async def test_too_many_revocations_do_not_keep_a_governor_in_office(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with FedSwarm(tmp_path, "axyz") as swarm:
+        club = await with_two_governors(swarm)
+        others = [keypair_of(f"host {number}").peer_id for number in range(OWNERS_MAX - 1)]
+        await revoke(club.founder.session, club.founder.owner(), others)
+        row = await club.founder.propose(remove_governors=club.bob.owner().peer_id)
+        assert row["stage"] == "decided"
         assert f"another governor's credential: {swarm['x'].peer_id}. To" in caplog.text
 
 

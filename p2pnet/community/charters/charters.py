@@ -22,7 +22,7 @@ from p2pnet.community.charters import charter_actions, open_proposals
 from p2pnet.community.charters.added_keys import check_fingerprints
 from p2pnet.community.charters.charter_actions import SHORT, Governed, Stage
 from p2pnet.community.membership.present_members import seat_present_members
-from p2pnet.community.migration.handover import warn_before_handover
+from p2pnet.community.migration.handover import keep_revocations, warn_before_handover
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.log.community_credits import COUNTS
 from p2pnet.records import charter as charters
@@ -339,6 +339,7 @@ async def _publish_signature(
     row = proposal_json(state, proposal)
     if (after := Community.of(proposal)) and (before := state.community):
         await warn_before_handover(session, governor.peer_id, before, after)
+        await keep_revocations(session, governor, before, after)
         if after.is_private and not before.is_private:
             await seat_present_members(session, governor, before, after)
     _warn_of_displaced(state, proposal)

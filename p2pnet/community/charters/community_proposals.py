@@ -8,17 +8,14 @@ from dataclasses import replace
 
 from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.client.session import Session
-from p2pnet.client.signed_lists import revoked_by
 from p2pnet.community.charters import governed_networks
 from p2pnet.community.charters.added_keys import directory_of, own_ids
 from p2pnet.community.charters.appointments import Appointments, as_id
 from p2pnet.community.charters.charter_actions import Governed
 from p2pnet.community.migration.community_logs import networks_of
 from p2pnet.community.migration.succession import manifest_of
-from p2pnet.errors import RemoteError
 from p2pnet.log.frozen import is_community_release
 from p2pnet.records.charter import Changes
-from p2pnet.records.community import Community
 from p2pnet.records.member_keys import check_confirmed
 from p2pnet.records.service import parse_public_key
 
@@ -54,10 +51,6 @@ async def appoint(
     gaining = directory.gaining(changes.trust, map(peer_id_of, changes.add), changes.names or {})
     typed = map(as_id, (*wanted.add_trusted, *wanted.add_governors))
     check_confirmed(gaining, fingerprints, (*await own_ids(session, governor), *typed))
-    if changes.remove:
-        await _warn_of_lapsing_revocations(
-            session, community, list(map(peer_id_of, changes.remove))
-        )
     theirs = await _networks_to_move(session, state, changes.remove) if changes.remove else ()
     return replace(changes, networks=theirs, new_generation=bool(theirs))
 
@@ -80,21 +73,3 @@ async def _networks_to_move(
                 "disks, unless its owner runs `p2pnet cancel` on it first", manifest.name,
             )  # fmt: skip
     return tuple(found)
-
-
-async def _warn_of_lapsing_revocations(
-    session: Session, community: Community, removed: Sequence[str]
-) -> None:
-    """Names the hosts that only the removed governors have revoked."""
-    staying = [key for key in community.governors if key not in removed]
-    try:
-        hosts = await revoked_by(session, removed) - await revoked_by(session, staying)
-    except RemoteError as error:  # which must not keep a stolen key in office
-        logger.warning("a removed governor's revocations lapse, and cannot be read now: %s", error)
-        return
-    if hosts:
-        logger.warning(
-            "a removed governor's revocations lapse, so these hosts may see prompts again if they "
-            "have another governor's credential: %s. To prevent that, a remaining governor must "
-            "run `p2pnet trust revoke PEER` for each", ", ".join(sorted(hosts)),
-        )  # fmt: skip

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import product
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import peer_id_of, short
+from p2pnet.base.keys import KeyPair, peer_id_of, short
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import Session
+from p2pnet.client.signed_lists import revoke, revoked_by
 from p2pnet.community.membership.seat_table import ask_trusted, tell_trusted
-from p2pnet.errors import RemoteError
+from p2pnet.errors import RemoteError, UsageError
 from p2pnet.records.community import Community
 from p2pnet.records.community_history import CommunityHistory
 from p2pnet.records.seats import Seats
@@ -47,6 +49,38 @@ async def warn_before_handover(
         if entry.is_in_force(after):
             fate = "keeps its seats, until `p2pnet community revoke` ends it"
         logger.warning("the removed governor's invitation %s %s", entry.invitation.name, fate)
+
+
+async def keep_revocations(
+    session: Session, signer: KeyPair, before: Community, after: Community
+) -> None:
+    """Adds the hosts that only removed governors have revoked to the signer's own list.
+
+    Otherwise a remaining governor's credential would let them see prompts again. A failure is only
+    logged, since it must not keep a stolen key in office.
+    """
+    staying = [key for key in before.governors if key in after.governors]
+    removed = [key for key in before.governors if key not in staying]
+    if not (staying and removed):
+        return
+    try:
+        hosts = await revoked_by(session, removed) - await revoked_by(session, staying)
+    except RemoteError as error:
+        logger.warning("a removed governor's revocations lapse, and cannot be read now: %s", error)
+        return
+    if not hosts:
+        return
+    shown = ", ".join(sorted(hosts))
+    if signer.peer_id in staying:
+        with suppress(RemoteError, UsageError):
+            await revoke(session, signer, hosts)
+            logger.warning("you have taken over the removed governor's revocation of %s", shown)
+            return
+    logger.warning(
+        "a removed governor's revocations lapse, so these hosts may see prompts again if they "
+        "have another governor's credential: %s. To prevent that, a remaining governor must "
+        "run `p2pnet trust revoke PEER` for each", shown,
+    )  # fmt: skip
 
 
 class Handover:
