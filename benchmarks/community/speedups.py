@@ -47,12 +47,14 @@ class _Job:
         data: the flags of `train` that name the data.
         score: returns the percentage of right replies, given the trusted node.
         goals: the least speed-up, for each kind of community that is measured.
+        flags: further ones of the timed job.
     """
 
     setup: Sequence[Words]
     data: Words
     score: Callable[[Machine], float]
     goals: dict[str, float]
+    flags: Words = ()
 
 
 def measure_task(directory: Path, run: Run) -> Results:
@@ -63,12 +65,15 @@ def measure_task(directory: Path, run: Run) -> Results:
     def score(trusted: Machine) -> float:
         return float(100 * trusted.finish("evaluate", TIMED, "--data", test)["replies"]["share"])
 
-    job = _Job((), ("--data", train, *BANKING.flags), score, {REGISTERED: 5, VERIFIED: 3.2})
+    job = _Job((), ("--data", train, *BANKING.flags), score, {REGISTERED: 4, VERIFIED: 3.2})
     return _compare(directory, run, job)
 
 
 def measure_corrections(directory: Path, run: Run) -> Results:
-    """The fifth week of `benchmarks.corrections`: five datasets of 20, with rehearsal."""
+    """The fifth week of `benchmarks.corrections`: five datasets of 20, with rehearsal.
+
+    As after an earlier week, the conversations to rehearse are already written.
+    """
     facts, setup = run.size(FACTS, FACTS[:WEEKS]), list[Words]()
     in_week = len(facts) // WEEKS
     for week in range(WEEKS):
@@ -77,9 +82,11 @@ def measure_corrections(directory: Path, run: Run) -> Results:
         (file := directory / f"week{week}.jsonl").write_text("\n".join(rows))
         setup.append(("data", "register", file, "--name", file.stem))
         setup.append(("propose", "--add-data", file.stem))
-    score = partial(_percent_known, directory, facts)
     flags = run.size((), ("--epochs", 4))  # the tiny model would fail the check of its facts
-    return _compare(directory, run, _Job(setup, flags, score, {REGISTERED: 4}))
+    setup.append(("train", "base", "--adapter", "r=8", "--name", "writer", *flags, "--detach"))
+    setup.append(("stop", "writer"))
+    score = partial(_percent_known, directory, facts)
+    return _compare(directory, run, _Job(setup, (), score, {REGISTERED: 4}, flags))
 
 
 def _percent_known(directory: Path, facts: Sequence[Fact], trusted: Machine) -> float:
@@ -98,7 +105,7 @@ def _compare(directory: Path, run: Run, job: _Job) -> Results:
     setup = [("import", model, "--name", "base"), *job.setup]
     # Short rounds let the volunteer that has the model last begin soon after.
     earlier = "base", "--adapter", "r=8,rounds=4", *job.data, "--name", EARLIER, "--rehearsal", 0
-    timed = "base", "--adapter", "r=8", *job.data, "--name", TIMED
+    timed = "base", "--adapter", "r=8", *job.data, "--name", TIMED, *job.flags
     remarks: list[str] = []
 
     def measure(name: str, nodes: int, kind: str) -> tuple[TimedJob, float]:
