@@ -12,7 +12,7 @@ import shutil
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -245,21 +245,36 @@ def _with_examples(examples: Sequence[Row], text: str) -> str:
 def measure_steps(directory: Path, run: Run) -> Results:
     """A step of Banking77's rows on one node, against peft with its defaults.
 
-    Ours is the difference between two jobs, which leaves out loading, but not the rounds' ends.
+    If `BENCH_EARLIER` is an earlier release's command, a node of that release runs the same jobs.
     """
     rows, lines = BANKING.rows("train", run), []
-    with _community(directory, run) as community:
-        rival = community.peer("peft_task", community.model)
-        community.train(BANKING, rows[:8], "--epochs", 1, name="warm-up")
+    versions = {P2PNET: P2PNET_COMMAND} | ({EARLIER: EARLIER_COMMAND} if EARLIER_COMMAND else {})
+    with ExitStack() as running:
+        communities = {}
+        for who, version in versions.items():
+            (directory / who).mkdir()
+            communities[who] = running.enter_context(
+                _community(directory / who, run, version=version)
+            )
+            communities[who].train(BANKING, rows[:8], "--epochs", 1, name="warm-up")
+        rival = communities[P2PNET].peer("peft_task", communities[P2PNET].model)
         for batch in run.size(STEP_ROWS, STEP_ROWS[2:3]):
             steps = run.size(min(40, _TIMED_ROWS // batch), 1)
-            own, flags = rows[: min(steps * batch, 160)], ("--batch-size", batch, "--epochs")
-            epochs = steps * batch // len(own)
-            short_s = community.train(BANKING, own[:batch], *flags, 1, name=f"short-{batch}")
-            long_s = community.train(BANKING, own, *flags, epochs, name=f"long-{batch}")
+            own, name = rows[: min(steps * batch, 160)], f"batches of {batch}"
+            rates = {who: _step_rate(each, own, batch, steps) for who, each in communities.items()}
             recipe = {"batch": batch, "lr": NARROW_LR, "is_plain": True}
             theirs = rival.ask("train", JOB_S, rows=own, steps=(few := -(-steps // 4)), **recipe)
-            rates = {P2PNET: max(1, steps - 1) / (long_s - short_s), PEFT: few / theirs["cpu_s"]}
+            against_peft = {P2PNET: rates[P2PNET], PEFT: few / theirs["cpu_s"]}
             goal = Goal(ratio_min=2.8) if batch == 8 else None
-            lines.append(_line(f"batches of {batch}", "steps/CPU s", goal, **rates))
+            lines.append(_line(name, "steps/CPU s", goal, **against_peft))
+            if EARLIER_COMMAND:
+                lines.append(_line(f"{name}: its gain", "steps/CPU s", **rates))
     return Results(lines)
+
+
+def _step_rate(community: _Community, rows: Sequence[Row], batch: int, steps: int) -> float:
+    """Steps per CPU second. The difference of two jobs leaves out loading, but not rounds' ends."""
+    flags, epochs = ("--batch-size", batch, "--epochs"), steps * batch // len(rows)
+    short_s = community.train(BANKING, rows[:batch], *flags, 1, name=f"short-{batch}")
+    long_s = community.train(BANKING, rows, *flags, epochs, name=f"long-{batch}")
+    return max(1, steps - 1) / (long_s - short_s)
