@@ -100,8 +100,10 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     logs = [log_to(log)] if log else []
     with common.connect() as client:
         network = client.network(name)
-        with Progress(as_json=common.as_json) as progress:
-            handle = NetworkHandle(client, network.info)
+        handle = NetworkHandle(client, network.info)
+        has_objective = begun(client.wait(handle.status()).job.begin).HasField("objective")
+        predicts_tokens = bool(network.graph.tokenizer) and not has_objective
+        with Progress(as_json=common.as_json, predicts_tokens=predicts_tokens) as progress:
             dataset = last["dataset"] if (last := network.job()) else ""
             tokens = client.wait(tokens_per_sample(client.session, dataset))
             callbacks = [progress, *logs]

@@ -266,9 +266,8 @@ def train(
             network = network.fine_tune(data, detach=True, after=after, resume=not again, **request)
             _print_detached(client, network, common, after)
             return
-        with Progress(as_json=common.as_json) as progress:
-            if network.graph.tokenizer and not options.get("objective"):
-                progress.accuracy_name = "token accuracy"
+        predicts_tokens = bool(network.graph.tokenizer) and not options.get("objective")
+        with Progress(as_json=common.as_json, predicts_tokens=predicts_tokens) as progress:
             network = network.fine_tune(
                 data,
                 on_notice=progress.notice,
@@ -392,11 +391,11 @@ def final_digest(client: Client, network: Network, *, is_asked: bool) -> str | N
 class Progress(ProgressBar, Callback):
     """Shows training progress: a bar and text lines, or JSON."""
 
-    def __init__(self, *, as_json: bool) -> None:
+    def __init__(self, *, as_json: bool, predicts_tokens: bool = False) -> None:
         super().__init__("training")
         self._as_json = as_json
         self._pace = Pace(None, 0, 0.0)
-        self.accuracy_name = "accuracy"
+        self._accuracy_name = "token accuracy" if predicts_tokens else "accuracy"
         self._reward = self._loss = ""
         self.is_job = False  # then the estimate is its orchestrator's
         self._job_left_s: float | None = None
@@ -424,10 +423,10 @@ class Progress(ProgressBar, Callback):
         self.done = int(done)
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
-        self._print({"event": "validated", **score}, score_line(score, self.accuracy_name))
+        self._print({"event": "validated", **score}, score_line(score, self._accuracy_name))
 
     def on_epoch(self, row: dict[str, Any]) -> None:
-        self._print(row, epoch_line(row, self.accuracy_name))
+        self._print(row, epoch_line(row, self._accuracy_name))
 
     def notice(self, text: str) -> None:
         """Prints a message for the user."""

@@ -48,6 +48,8 @@ def test_train_evaluate_and_infer(tmp_path: Path) -> None:
         assert trained.rc == 0, trained
         assert "one of 2 labels, and will no longer chat" in trained.err
         assert "token accuracy" in trained.out + trained.err
+        attached = run("attach", "intents")
+        assert "token accuracy" in attached.out + attached.err
 
         replies = run("evaluate", "intents", "--data", test, "--json").json["replies"]
         assert (replies["right"], replies["rows"]) == (4, 4)
