@@ -317,7 +317,8 @@ class Joining:
             logger.info("could not join through %s: %s", name, error)
             is_reported = isinstance(error, NotAdmittedError) and not self.client
             cause = "a peer refuses this node" if is_reported else str(error)
-        if not reached and len(self._causes) < CAUSES_SHOWN:
+        is_own = name == self.network.peer_id  # tried only to find a twin, so it should fail
+        if not reached and not is_own and len(self._causes) < CAUSES_SHOWN:
             self._causes[name] = cause
         tries.ended(name, self.now(), reached=reached, alone=not self._has_live_connections(1))
         self._wake.set()

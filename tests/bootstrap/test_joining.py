@@ -416,6 +416,16 @@ async def test_a_node_warns_with_the_cause_only_if_it_is_alone(
         assert caplog.messages == [warning]
 
 
+async def test_a_nodes_own_address_is_no_cause_of_being_alone() -> None:
+    """A founder's link has the founder's address."""
+    async with a_world() as world:
+        alone = await world.start(0, [0, 9])
+        await alone.joining.tried.wait()
+        await trio.testing.wait_all_tasks_blocked()
+        assert "no peer has answered" not in alone.joining.why_alone()
+        assert "itself" not in alone.joining.why_alone()
+
+
 class Elsewhere:
     """A foreign DHT with the introductions `listed`; None makes it unreachable."""
 
