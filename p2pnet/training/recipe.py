@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnet.graph.adapters import CAUTIOUS_LR
 from p2pnet.training.task_recipe import task_epochs
 
 REPLY_REPETITIONS = 16
@@ -144,6 +145,15 @@ def continued_recipe(
         return None
     weights.append(replayed / earlier)
     return Recipe(tuple(weights), None, whole.rehearsal, tuple(range(len(weights))))
+
+
+def continued_lr(lr: float) -> float:
+    """The learning rate that continues an adapter, given that of a job from the base model.
+
+    A wide model's is low already. With less than `CAUTIOUS_LR`, SmolLM2-1.7B needed as many steps
+    for two new facts as from the base model.
+    """
+    return max(CONTINUED_LR_FACTOR * lr, min(lr, CAUTIOUS_LR))
 
 
 def unshared_tokens(samples: Iterable[tuple[NDArray[Any], NDArray[Any]]]) -> int:

@@ -23,6 +23,9 @@ LARGE_TASK_ROWS, LARGE_TASK_EPOCHS = 10_000, 2.0
 TASK_EPOCHS_MAX = 16.0
 TASK_BATCH_SIZE = 16
 TASK_LR_FACTOR = 2.0  # of a new adapter's `usual_lr`
+# A larger table gets `usual_lr`. On all of Banking77, the higher rate stalled the loss until it
+# decayed, and the model ended worse than with a fifth of the rows.
+HIGH_LR_ROWS_MAX = 6_000
 # With fewer rows, a machine spends much of its step on the weights and the prompts' common start.
 MACHINE_ROWS = 8
 # On Banking77, eight machines learn almost as much from batches of 32 as one does from 16.

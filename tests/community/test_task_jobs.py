@@ -92,6 +92,21 @@ async def test_a_new_adapters_batch_suits_the_machines_and_later_jobs_keep_it(
         assert begun((await tuned.status()).job.begin).batch_size == batch
 
 
+@pytest.mark.parametrize(
+    ("count", "options", "lr"),
+    [(40, {}, None), (41, {}, NARROW_LR), (41, {"lr": 0.005}, 0.005)],
+)
+async def test_a_large_table_gets_the_usual_rate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, options: Any, lr: float | None
+) -> None:
+    monkeypatch.setattr(small_jobs, "HIGH_LR_ROWS_MAX", 40)
+    async with imported(tmp_path) as (_, base):
+        tuned = await base.fine_tune(rows(count, "high", "low"), detach=True, **CHOICE, **options)
+        await tuned.stop_job()
+        job = begun((await tuned.status()).job.begin)
+        assert (job.lr if job.HasField("lr") else None) == lr
+
+
 def test_one_more_row_lowers_a_tasks_steps_by_at_most_a_tenth() -> None:
     sizes = range(1, 20_000)
     steps = [n * task_recipe.task_epochs(n) / task_recipe.task_batch_size(n) for n in sizes]

@@ -17,6 +17,7 @@ from p2pnet.training.recipe import (
     DatasetSize,
     Recipe,
     choose_recipe,
+    continued_lr,
     continued_recipe,
     look_like_facts,
     unshared_tokens,
@@ -158,3 +159,10 @@ def test_a_continued_job_costs_what_is_new(new: int, earlier: int, steps: int | 
     assert math.ceil(samples / min(8, new + earlier)) == steps
     assert found.weights[0] == 24 > found.weights[1] >= 2
     assert (found.rehearsal, found.facts) == (whole.rehearsal, (0, 1))
+
+
+@pytest.mark.parametrize(("lr", "continued"), [(1e-3, 4e-4), (3e-4, 2e-4), (1e-4, 1e-4)])
+def test_a_continued_adapters_rate_is_lower_unless_it_is_low_already(
+    lr: float, continued: float
+) -> None:
+    assert continued_lr(lr) == pytest.approx(continued)
