@@ -83,6 +83,7 @@ def test_a_stalled_reply_says_that_the_node_does_not_answer() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):
             await page.clock.install()
+            await page.reload()  # the fake clock cannot clear a timer that began before it
             await page.route("**/waits/*", lambda route: route.abort())
             swarm.script.stuck = ENDLESS[:20]
             await send_message(page, "Sing")
