@@ -101,11 +101,10 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     with common.connect() as client:
         network = client.network(name)
         handle = NetworkHandle(client, network.info)
-        has_objective = begun(client.wait(handle.status()).job.begin).HasField("objective")
-        predicts_tokens = bool(network.graph.tokenizer) and not has_objective
+        terms = begun(client.wait(handle.status()).job.begin)
+        predicts_tokens = bool(network.graph.tokenizer) and not terms.HasField("objective")
         with Progress(as_json=common.as_json, predicts_tokens=predicts_tokens) as progress:
-            dataset = last["dataset"] if (last := network.job()) else ""
-            tokens = client.wait(tokens_per_sample(client.session, dataset))
+            tokens = client.wait(tokens_per_sample(client.session, terms.dataset))
             callbacks = [progress, *logs]
             client.wait(follow(handle, callbacks, progress.notice, sample_tokens=tokens))
         job = job_json(status := client.wait(handle.status())) or {}

@@ -231,7 +231,7 @@ def import_model(
     use = f"train {name} --data text:FILE" if train or from_scratch else use
     common.print(
         row,
-        f"{name} ({info.network_id}) is placed: {size / 1e6:,.0f} million parameters in "
+        f"{name} ({info.network_id}) is placed: {size:,} parameters in "
         f"{len(info.vnodes)} VNodes. Try `p2pnet {use}`.",
     )
 
