@@ -43,7 +43,7 @@ from p2pnet.training.small_jobs import (
     may_be_automatic,
     recipe_for,
 )
-from p2pnet.training.task_recipe import SMALL_TASK_EPOCHS, TASK_BATCH_SIZE, TASK_LR_FACTOR
+from p2pnet.training.task_recipe import SMALL_TASK_EPOCHS, TASK_BATCH_SIZE, task_lr
 
 logger = logging.getLogger(__name__)
 
@@ -174,7 +174,10 @@ async def _with_task_lr(
     if not base.tokenizer or not (await data.table_names(session)).is_task:
         return given
     graph = with_adapters(base, preset_adaptation(await session.policy(), base, given))
-    return replace(given, lr=TASK_LR_FACTOR * usual_lr(graph)) if can_rehearse(graph) else given
+    if not can_rehearse(graph):
+        return given
+    _, targets = await data.samples(session, graph)
+    return replace(given, lr=task_lr(usual_lr(graph), len(targets)))
 
 
 async def _with_room_for_rows(

@@ -18,7 +18,7 @@ from p2pnet.data.labels import Names
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import NotFoundError, RefusedError
-from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse, lr_over_usual, usual_lr
+from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import GRPO
 from p2pnet.training.data.new_examples import Changes, changes_since
@@ -34,7 +34,6 @@ from p2pnet.training.recipe import (
     look_like_facts,
     unshared_tokens,
 )
-from p2pnet.training.task_recipe import HIGH_LR_ROWS_MAX, TASK_LR_FACTOR
 from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
@@ -189,8 +188,7 @@ async def apply_recipe(
         return JobData(data, terms.epochs)
     if options.get("rehearsal") == AUTOMATIC and recipe.rehearsal:
         terms.rehearsal.per_step = recipe.rehearsal
-    table = await data.table_names(session)
-    has_table = bool(table.reply)
+    has_table = bool((await data.table_names(session)).reply)
     if options.get("epochs") != AUTOMATIC or not (recipe.weights or has_table):
         return JobData(data, terms.epochs)
     samples = len((await data.samples(session, graph))[1])
@@ -204,9 +202,6 @@ async def apply_recipe(
         job = await continued_data(session, graph, data, terms.batch_size, continued)
     if job is None:
         job = await data_by_recipe(session, graph, data, recipe, holds_out=holds_out)
-        has_task_lr = table.is_task and lr_over_usual(graph, None) == TASK_LR_FACTOR
-        if has_task_lr and samples > HIGH_LR_ROWS_MAX and not terms.HasField("lr"):
-            terms.lr = usual_lr(graph)
     else:
         terms.rehearsal.keeps_base = True  # otherwise what each week forgets would add up
         if not terms.HasField("lr"):

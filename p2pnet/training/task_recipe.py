@@ -42,6 +42,11 @@ def task_epochs(rows: int) -> float:
     return min(TASK_EPOCHS_MAX, max(1.0, round(epochs, 9)))
 
 
+def task_lr(usual: float, rows: int) -> float:
+    """The learning rate of a new adapter, given its `usual_lr`."""
+    return TASK_LR_FACTOR * usual if rows <= HIGH_LR_ROWS_MAX else usual
+
+
 def task_batch_size(rows: int, wanted: int = TASK_BATCH_SIZE_MAX) -> int:
     """The batch size nearest to `wanted` that leaves a job on so many rows enough steps."""
     most = min(TASK_BATCH_SIZE_MAX, int(rows * task_epochs(rows) / LARGE_BATCH_STEPS_MIN))

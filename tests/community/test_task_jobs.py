@@ -94,17 +94,17 @@ async def test_a_new_adapters_batch_suits_the_machines_and_later_jobs_keep_it(
 
 @pytest.mark.parametrize(
     ("count", "options", "lr"),
-    [(40, {}, None), (41, {}, NARROW_LR), (41, {"lr": 0.005}, 0.005)],
+    [(40, {}, 2 * NARROW_LR), (41, {}, NARROW_LR), (41, {"epochs": 3}, NARROW_LR)],
 )
 async def test_a_large_table_gets_the_usual_rate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, options: Any, lr: float | None
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, options: Any, lr: float
 ) -> None:
-    monkeypatch.setattr(small_jobs, "HIGH_LR_ROWS_MAX", 40)
+    monkeypatch.setattr(task_recipe, "HIGH_LR_ROWS_MAX", 40)
     async with imported(tmp_path) as (_, base):
         tuned = await base.fine_tune(rows(count, "high", "low"), detach=True, **CHOICE, **options)
         await tuned.stop_job()
-        job = begun((await tuned.status()).job.begin)
-        assert (job.lr if job.HasField("lr") else None) == lr
+        assert (await tuned.graph()).optimizer.config["lr"] == lr
+        assert not begun((await tuned.status()).job.begin).HasField("lr")
 
 
 def test_one_more_row_lowers_a_tasks_steps_by_at_most_a_tenth() -> None:
