@@ -143,6 +143,13 @@ def test_rounds_shrink_towards_the_end():
     assert sizes == [10, 10, 10, 10, 5, 2, 3]
 
 
+def test_the_only_volunteer_does_not_train_alone_while_its_verifier_is_busy():
+    """That update would be replayed too, so both machines would go on doing the same work."""
+    assert set(decide(short_job(), {"a": LAB["a"]}).outcome.assignments) == {"T", "a"}
+    machines = {"T": busy(TRUSTED), "a": LAB["a"]}
+    assert decide(short_job(), machines).outcome.reason is WaitsFor.MORE_MACHINES
+
+
 def test_a_verifier_trains_what_it_can_finish_with_the_others():
     machines = LAB | {"a": busy(LAB["a"], 0.04), "b": busy(LAB["b"], 0.2)}
     plan = decide(short_job(), machines).outcome

@@ -178,7 +178,10 @@ def _plan_beside_replays(
     prefetch = _draw_prefetch(community, able, drawn, math.ceil(job.slots * (1 + replays)), rng)
 
     # 4. Who gets which samples?
-    return replace(_divide(job, community, able, drawn, free_shares), prefetch=prefetch)
+    decision = _divide(job, community, able, drawn, free_shares)
+    if _would_be_repeated_in_full(decision.outcome, able):
+        return Decision(free.wait_for(WaitsFor.MORE_MACHINES))
+    return replace(decision, prefetch=prefetch)
 
 
 def _free_shares(job: JobView, community: CommunityView, able: Candidates) -> dict[str, float]:
@@ -221,6 +224,19 @@ def _are_too_few(
     speeds = trainer_slots.capped(speed_estimates.assumed(able.machines))
     usual = min(job.conditions.trainers, job.slots) * statistics.fmean(speeds.values())
     return sum(speeds[peer] * free_shares[peer] for peer in free.machines) < CAPACITY_MIN * usual
+
+
+def _would_be_repeated_in_full(plan: RoundPlan | Wait, able: Candidates) -> bool:
+    """Whether the only volunteer would train alone, because its only verifier is replaying.
+
+    A round's only update fails the screens, even if few of its author's are verified. Its replay
+    would keep the trusted node out of the next round too, and so on until the job ends.
+    """
+    if isinstance(plan, Wait) or not len(able.trusted) == len(able.volunteers) == 1:
+        return False
+    trusted, volunteer = able.machines[able.trusted[0]], able.machines[able.volunteers[0]]
+    is_alone = list(plan.assignments) == able.volunteers
+    return is_alone and trusted.is_replaying and volunteer.verification_rate < 1
 
 
 def _draw_prefetch(
