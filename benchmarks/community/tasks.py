@@ -194,7 +194,10 @@ def measure_labelling(directory: Path, run: Run) -> Results:
 
 
 def measure_all_rows(directory: Path, run: Run) -> Results:
-    """All of Banking77, with a registered volunteer. llama.cpp scores the exported file."""
+    """All of Banking77, with a registered volunteer. llama.cpp scores the exported file.
+
+    Build it for this processor: conda-forge's build needs two seconds for each row.
+    """
     rows, test = BANKING.rows("train", run), BANKING.rows("test", run)
     if not shutil.which("llama-server"):
         raise Skipped("llama.cpp's llama-server is not on the PATH")
