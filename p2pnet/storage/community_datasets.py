@@ -4,7 +4,8 @@ A dataset is uploaded to one trusted node, which admits it by the rules of `cont
 nodes regularly compare what they hold (anti-entropy), and fetch the datasets and tombstones that
 they lack. A node that is no longer trusted hands its datasets over, and then deletes them.
 
-`community_withdrawals` deletes what is withdrawn.
+`community_withdrawals` deletes what is withdrawn. A trusted node that contributes no storage holds
+no datasets, but still keeps the table of withdrawals.
 """
 
 from __future__ import annotations
@@ -122,10 +123,15 @@ class CommunityDatasets(DatasetService):
     # Admission
 
     def _as_trusted(self) -> Community:
-        """This node's community. Raises RefusedError unless this node stores its datasets."""
+        """This node's community. Raises RefusedError unless it trusts this node."""
         community, me = self._policy(), self._swarm.keypair.peer_id
         if community.serves_strangers or me not in community.trusted:
             raise RefusedError("only a community's trusted nodes store its data", code=NOT_GRANTED)
+        return community
+
+    def _as_storage_node(self) -> Community:
+        """This node's community. Raises RefusedError unless this node stores its datasets."""
+        community = self._as_trusted()
         if not self._enabled:
             raise RefusedError("this peer contributes no storage", code=NO_MEMORY)
         return community
@@ -200,7 +206,7 @@ class CommunityDatasets(DatasetService):
     ) -> vnode_pb2.BlobPutReply:
         if self._policy().serves_strangers:
             return await super()._put_shard(chunks, caller)
-        community, first = self._as_trusted(), await anext(chunks, None)
+        community, first = self._as_storage_node(), await anext(chunks, None)
         if any(map(self._swarm.seats.is_banned, caller.peer_ids)):
             raise RefusedError(f"{BANNED_TEXT}, so it cannot contribute data", code=NO_ACCESS)
         if first is None:
@@ -299,7 +305,7 @@ class CommunityDatasets(DatasetService):
     ) -> data_pb2.StoreDatasetReply:
         if self._policy().serves_strangers:
             return await super()._store_dataset(request, caller)
-        community, dataset = self._as_trusted(), open_dataset(request.dataset)
+        community, dataset = self._as_storage_node(), open_dataset(request.dataset)
         name = dataset.dataset_id
         if not self._holds(name):
             with refused_as(BAD_REQUEST, NotFoundError), refused_as(NO_MEMORY, ResourceError):
@@ -359,7 +365,7 @@ class CommunityDatasets(DatasetService):
         _, signer = open_drop(request.drop)
         if (drop := DatasetDrop.FromString(request.drop.payload)).is_withdrawal:
             with refused_as(NO_MEMORY, ResourceError, "on a trusted node"):
-                community = self._as_trusted()
+                community = self._as_storage_node()
                 stopped = await self._withdrawals.withdraw(community, drop, peer_id_of(signer))
             return data_pb2.DropDatasetReply(stopped=stopped)
         return await super()._drop(request, caller)
@@ -442,7 +448,7 @@ class CommunityDatasets(DatasetService):
         name = dataset.dataset_id
 
         async def copy() -> None:
-            community = self._as_trusted()
+            community = self._as_storage_node()
             await self._save()
             try:
                 await self._store(dataset, holders, evict=not self._is_pending(community, name))
@@ -522,6 +528,8 @@ class CommunityDatasets(DatasetService):
                 await self._hand_over(community)
             elif self._enabled:
                 await self._synchronize(community)
+            else:  # it stores no data, but must end the jobs that it orchestrates on withdrawn data
+                await self._compare_with_trusted(community, ())
             await self._save()
         except P2PNetError as error:
             logger.warning("cannot maintain the community's datasets: %s", error)

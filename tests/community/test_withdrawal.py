@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from communities import amended
+from community_club import founded
 from data_contributions import Members, community, contribute, example
 from job_swarm import data
 from small_network import SMALL
@@ -222,6 +223,21 @@ async def test_a_former_trusted_node_and_a_governors_cache_delete_it(tmp_path: P
         await asyncio.sleep(EVICT_EVERY_S + 1)
         assert not disks_with_secret(tmp_path)
         assert cleared_for_ms(replies)
+
+
+async def test_a_trusted_node_without_storage_knows_the_withdrawals(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        club.swarm["x"].datasets._enabled = False  # as with `--memory 0`
+        before = await contribute(club.bob, A)
+        await club.founder.propose(add_data=before)
+        await club.bob.withdraw_data()
+        await club.replace(add="x")
+        after = await contribute(club.bob, B)
+        await club.founder.propose(add_data=after)
+        await club.bob.withdraw_data()
+        await asyncio.sleep(SETTLED_S)
+        await club.kill("a")
+        assert {each.dataset_id for each in await withdrawals(club.bob.session)} == {before, after}
 
 
 async def test_an_expired_version_is_withdrawn_too(
