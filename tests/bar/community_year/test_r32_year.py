@@ -100,7 +100,7 @@ def test_a_slow_newcomer_that_is_first_drawn_as_a_verifier(seed: int) -> None:
 
 
 def test_r32_mutant_that_waits_for_slow_verifiers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verification, "OVERLAPPED_REPLAY_LIMIT", math.inf)
+    monkeypatch.setattr(verification, "REPLAY_LIMIT", math.inf)
     assert joining_s(4, 1, pauses=True) > SLOWER_MAX * joining_s(4)
 
 
