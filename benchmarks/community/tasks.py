@@ -30,7 +30,7 @@ from benchmarks.runtime import models
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.graph.adapters import NARROW_LR
-from p2pnet.training.task_recipe import TASK_BATCH_SIZE, TASK_LR_FACTOR, task_epochs
+from p2pnet.training.task_recipe import TASK_BATCH_SIZE, task_epochs, task_lr
 
 PEFT, TRANSFORMERS, FEW_SHOT, EARLIER = "peft", "transformers", "five examples", "earlier"
 FEW_ROWS, PROMPT_EXAMPLES, STEP_ROWS = 2000, 5, (1, 2, 8, 32)
@@ -133,7 +133,7 @@ def measure_few_rows(directory: Path, run: Run) -> Results:
     steps = round(task_epochs(len(rows)) * len(rows) / TASK_BATCH_SIZE)
     with _community(directory, run) as community:
         rival = community.peer("peft_task", community.model)
-        recipe = {"steps": steps, "batch": TASK_BATCH_SIZE, "lr": TASK_LR_FACTOR * NARROW_LR}
+        recipe = {"steps": steps, "batch": TASK_BATCH_SIZE, "lr": task_lr(NARROW_LR, len(rows))}
         rival.send(do="train", rows=rows, **recipe)
         train_s = community.train(BANKING, rows)
         trained = json.loads(rival.line(_LONG_S))  # until then, a full pipe would block this side
