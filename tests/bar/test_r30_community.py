@@ -277,7 +277,7 @@ MUTANTS = {
         ),
     ),
     "nothing provisional is committed": Mutant(
-        "too few verifiers", PendingRound, "has_required_rulings", anyone
+        "honest verifier's consent", PendingRound, "has_required_rulings", anyone
     ),
     "later ones are verified": Mutant("too few verifiers", Trust, "verification_rate", nothing),
     "verifiers must agree": Mutant(
