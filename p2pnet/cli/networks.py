@@ -133,9 +133,10 @@ def _who_may(access: Mapping[str, str | list[str]], network: NetworkInfo) -> Ite
     from p2pnet.records.manifest import community_of
 
     owner = "the governors" if community_of(network.manifest) else "owner"
+    names = {"owner": owner, "anyone": "any member"}
     for use, what in _USES.items():
-        who = owner if access[use] == "owner" else access[use]
-        yield f"May {what}: {who if isinstance(who, str) else ', '.join((owner, *who))}."
+        who = access[use]
+        yield f"May {what}: {names[who] if isinstance(who, str) else ', '.join((owner, *who))}."
 
 
 @click.command(cls=Command, example="access digits")
