@@ -14,6 +14,7 @@ from p2pnet.hops.traffic import EDGES_MAX
 from p2pnet.log.timings import CLAIM_LEASE_S, HEARTBEAT_S, IDLE_HEARTBEAT_S, TRAFFIC_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
+from p2pnet.orchestrator.peer_timeouts import PeerTimeouts
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 HEARTBEAT_TIMEOUT_S = 2.0
@@ -39,6 +40,7 @@ class Heartbeats:
         self.at = 0.0
         self._network = network
         self._beating: dict[str, None] = {}  # hosts with a heartbeat in flight
+        self._timeouts = PeerTimeouts(HEARTBEAT_TIMEOUT_S)
         # What the hosts last received: the replica assignment's number, and the access terms.
         self._told: tuple[int, common_pb2.Signed | None] = (0, None)
         self._busy_at = 0.0  # the time of the last activity
@@ -88,7 +90,7 @@ class Heartbeats:
             moved=network.assignment.to_proto() if network.assignment.number else None,
             access=network.history.access,
         )
-        network.out.append(m.CallHost(host, request, HEARTBEAT_TIMEOUT_S))
+        network.out.append(m.CallHost(host, request, self._timeouts.of(host, network.now)))
 
     def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
         """The traffic between VNodes, from their hosts' recent heartbeats."""
@@ -128,6 +130,7 @@ class Heartbeats:
         network = self._network
         self._busy_at, self.at = network.now, min(self.at, network.now + HEARTBEAT_S)
         if network.hosts.missed(host):
+            self._timeouts.back_off(host, network.now)
             network.recover(f"peer {short(host)} misses heartbeats: {reason}", host)
 
     def _vnodes_of(self, host: str) -> tuple[str, ...]:

@@ -21,6 +21,7 @@ from p2pnet.base.keys import bare, short
 from p2pnet.errors import RemoteError
 from p2pnet.log.history import History
 from p2pnet.orchestrator.controller_events import CallHost, HostFailed, HostReplied
+from p2pnet.orchestrator.peer_timeouts import PeerTimeouts
 from p2pnet.records.keyspace import network_key, peer_position, position
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2
@@ -122,6 +123,7 @@ class LeaderTakeover:
         self._alive: dict[str, None] = {me: None}
         self._left_at: dict[str, float] = {}  # by peer id
         self._networks: dict[str, _Watched] = {}
+        self._timeouts = PeerTimeouts(LEASE_TIMEOUT_S)
         self._wakes_at = math.inf  # the next deadline, or earlier
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -188,6 +190,8 @@ class LeaderTakeover:
         if watched is None and len(self._networks) >= WATCHED_LOGS_MAX:
             return
         if watched is None or (known.term > watched.known.term and not watched.known.closed):
+            if watched is not None and watched.silent:
+                self._timeouts.back_off(watched.known.orchestrator, now)
             # The orchestrator may still be allocating, so poll it later.
             self._networks[known.network_id] = _Watched(known, now, ask_at=now + LEASE_POLL_S)
         elif known.closed or (
@@ -248,7 +252,7 @@ class LeaderTakeover:
         elif not watched.asking and now >= watched.ask_at and self._asks(watched):
             watched.asking = True
             request = orchestrator_pb2.LeaseRequest(network_id=watched.known.network_id)
-            effects.append(CallHost(orchestrator, request, LEASE_TIMEOUT_S))
+            effects.append(CallHost(orchestrator, request, self._timeouts.of(orchestrator, now)))
         self._wakes_at = min(self._wakes_at, self._deadline_of(watched))
         return effects
 

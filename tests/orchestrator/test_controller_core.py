@@ -19,7 +19,8 @@ from p2pnet.log.timings import IDLE_HEARTBEAT_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_state import Phase
-from p2pnet.orchestrator.heartbeats import IDLE_AFTER_S
+from p2pnet.orchestrator.heartbeats import HEARTBEAT_TIMEOUT_S, IDLE_AFTER_S
+from p2pnet.orchestrator.host_health import HEARTBEATS_MISSED_MAX
 from p2pnet.orchestrator.migrations import MORE_LOG_REPLICAS_S
 from p2pnet.orchestrator.requests import SNAPSHOT_S
 from p2pnet.orchestrator.training.snapshots import copies_of
@@ -187,6 +188,17 @@ def test_idle_network_sends_few_heartbeats() -> None:
     before = len(one.asked(HeartbeatRequest))
     one.run(one.now + 10.0)
     assert len(one.asked(HeartbeatRequest)) - before >= 2 * 9, "somebody trains it"
+
+
+def test_a_host_that_has_missed_heartbeats_gets_longer_timeouts() -> None:
+    one = ready(hosts=(A, D))
+    one.run(one.now + 2.0)
+    heartbeats = {call.host: call for call in one.asked(HeartbeatRequest)}
+    for _ in range(HEARTBEATS_MISSED_MAX):
+        one.feed(m.HostFailed(heartbeats[D], "no answer in time"))
+    one.run(one.now + 60.0)
+    timeouts = {call.host: call.timeout_s for call in one.asked(HeartbeatRequest)}
+    assert timeouts == {A: HEARTBEAT_TIMEOUT_S, D: 2 * HEARTBEAT_TIMEOUT_S}
 
 
 def test_every_request_is_answered_when_the_controller_stops() -> None:

@@ -16,6 +16,7 @@ from p2pnet.orchestrator.leader_takeover import (
     DEPARTED_GRACE_S,
     DEPARTED_S,
     LEASE_POLL_S,
+    LEASE_TIMEOUT_S,
     SILENT_MAX,
     TAKEOVER_S,
     TURN_S,
@@ -29,6 +30,7 @@ from p2pnet.orchestrator.leader_takeover import (
     LeaderTakeover,
     TakeOver,
 )
+from p2pnet.orchestrator.peer_timeouts import RESET_AFTER_S
 from p2pnet.records.keyspace import network_key, peer_position, position
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_UNKNOWN_NETWORK, Signed
 from p2pnet.v1.orchestrator_pb2 import LeaseReply
@@ -139,6 +141,19 @@ def test_one_reply_resets_the_timeouts() -> None:
         answer = holds if turn % SILENT_MAX == SILENT_MAX - 1 else is_silent
         one.run(LEASE_POLL_S * (turn + 1), answer)
     assert one.taken_at() == []
+
+
+def test_slow_orchestrator_keeps_the_network_after_a_few_takeovers() -> None:
+    def answers_late(asked: CallHost) -> HostReplied | HostFailed:
+        return holds(asked) if asked.timeout_s > 5.0 else is_silent(asked)
+
+    one = TakeoverDriver(HEIRS[0])
+    for term in range(4, 10):
+        one.run(one.now + LEASE_POLL_S * SILENT_MAX, answers_late)
+        one.feed(known(term, OLD, PEERS))
+    assert len(one.taken_at()) == 2
+    one.run(one.now + RESET_AFTER_S)
+    assert one.done[-1][1].timeout_s == LEASE_TIMEOUT_S
 
 
 def test_newer_claim_cancels_the_takeover() -> None:
