@@ -32,6 +32,11 @@ def is_own(accepted: socket.socket) -> bool:
     return Callers().is_own_program(accepted.getpeername()[:2], accepted.getsockname()[:2])
 
 
+def has_known_process(connection: socket.socket) -> bool:
+    address = connection.getsockname()[:2]
+    return any(each.pid for each in psutil.net_connections("tcp") if each.laddr == address)
+
+
 @contextmanager
 def called_by(shell: str | Path, **options: Any) -> Iterator[socket.socket]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -54,7 +59,7 @@ def test_an_own_connection_is_recognized_until_it_is_closed(host: str, dialled: 
         pytest.skip("this machine has no IPv6, or no dual-stack sockets")
     with accepted:
         with caller:
-            if sys.platform == "win32" and not any(each.pid for each in psutil.net_connections()):
+            if sys.platform == "win32" and not has_known_process(caller):
                 pytest.skip("Wine does not tell which process has a connection")
             assert is_own(accepted)
         assert not is_own(accepted)  # Linux gives a closed socket the user id of root
