@@ -30,7 +30,12 @@ run_part() {
   is_unchanged || return 0
   echo "== $part has begun: $log"
   # Without the caller's options: with `make -i` or ARGS, a part would pass without being checked.
-  if ! MAKEFLAGS='' ARGS='' PYTHONUNBUFFERED=1 make "$part" WORKERS=1 >"$log" 2>&1; then
+  # Linux shares the CPU equally among sessions, so a part with many threads cannot starve another's
+  # nodes. Ctrl-C must then be passed on, and the shell would make a background command ignore it.
+  setsid env --default-signal=INT,QUIT MAKEFLAGS='' ARGS='' PYTHONUNBUFFERED=1 \
+    make "$part" WORKERS=1 >"$log" 2>&1 &
+  trap 'kill -INT -- -$!; wait; exit 130' INT TERM HUP
+  if ! wait $!; then
     echo "== $part has failed after $(elapsed):"
     tail -n 20 "$log"
   elif is_unchanged; then
