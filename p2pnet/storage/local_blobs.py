@@ -6,7 +6,7 @@ import asyncio
 import io
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -156,8 +156,15 @@ class LocalBlobs:
                 self._add_owner(digest, ownership)
             return is_public
 
-    async def delete(self, digests: Iterable[bytes]) -> None:
-        """Deletes blobs that `retention` has given up."""
+    async def delete(self, digests: Sequence[bytes]) -> None:
+        """Deletes blobs that `retention` has given up.
+
+        It goes on if the caller is cancelled, as at a call's deadline: nothing else knows of them.
+        """
+        if digests:
+            await asyncio.shield(self._delete(digests))
+
+    async def _delete(self, digests: Sequence[bytes]) -> None:
         for digest in digests:
             async with self._lock(digest):
                 if digest not in self.retention:  # another network may have stored it meanwhile

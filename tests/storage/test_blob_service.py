@@ -496,6 +496,18 @@ async def test_unreferenced_blob_is_deleted_after_a_month_of_uptime(tmp_path: Pa
         assert left(tmp_path / "x", *texts) == []
 
 
+async def test_deletion_outlasts_the_call_that_asked_for_it(tmp_path: Path) -> None:
+    texts = ("first", "second", "third")
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        holder = restarted(swarm, tmp_path / "x", 1000, **dict.fromkeys(texts, 3600))
+        await retain(swarm, holder, *map(str.encode, texts))
+        async with holder.local._lock(sha256(b"second")):  # holds it up, like a busy disk
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(retain(swarm, holder), 2.0)
+        await asyncio.sleep(1.0)
+        assert left(tmp_path / "x", *texts) == []
+
+
 async def test_oldest_unreferenced_blob_is_evicted_first(tmp_path: Path) -> None:
     texts = ("oldest", "older", "old", "named")
 
