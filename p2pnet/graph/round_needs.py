@@ -95,7 +95,7 @@ def volunteer_needs(graph: CompiledGraph, tokens: int = PACK_TOKENS) -> Needs:
     """The needs of a member that trains and verifies packs of this length."""
     values, frozen = trained_values(graph), frozen_bytes(graph)
     # It fetches a delta, passes one on, and uploads its own update.
-    moved = 2 * sent_delta_bytes(graph) + DELTA_BYTES if graph.rounds else 0
+    moved = 2 * sent_delta_bytes(graph) + UPDATE_BYTES if graph.rounds else 0
     return Needs(
         memory_bytes=host_bytes(graph, tokens=tokens),
         least_memory_bytes=least_memory_bytes(graph, tokens, aggregates=False),
