@@ -21,6 +21,7 @@ from p2pnet.records.member_keys import fingerprint
 pytestmark = [pytest.mark.more, pytest.mark.release]
 
 CHAT = "--message", "Hello", "--tokens", "12", "--temperature", "0"
+ADAPTER = "r=2,lr=0.02"  # at the default rate, a few steps may not change the answer
 
 
 def held_by(node: Node) -> str:
@@ -78,7 +79,7 @@ def test_r39_on_real_nodes(tmp_path: Path) -> None:
         answers = []
         for week in (1, 2, 3):
             accept_contributions(week, ann.node, bob.node)
-            tuned = base.fine_tune(name=f"week{week}", adapter="r=2", epochs=4, rehearsal=0)
+            tuned = base.fine_tune(name=f"week{week}", adapter=ADAPTER, epochs=4, rehearsal=0)
             patches = {*bob.node.data_dir.glob("blobs/*.delta")}
             decide(founder.propose(release="latest", of=tuned, name=f"release{week}"))
             if week == 2:
