@@ -64,16 +64,11 @@ class Linux:
         finally:
             self.node.signal(signal.SIGCONT)
 
-    def attempt(self, *words: str | Path) -> Result:
-        """Runs a command that may fail, but not with a traceback."""
-        done = self._run([self.path(each) if isinstance(each, Path) else each for each in words])
-        assert "Traceback" not in done.err, done
-        return done
-
     def type(self, *words: str | Path) -> Result:
         """Runs a command that must succeed."""
-        done = self.attempt(*words)
+        done = self._run([self.path(each) if isinstance(each, Path) else each for each in words])
         assert done.rc == 0, done
+        assert "Traceback" not in done.err, done
         return done
 
     def ask(self, *words: str | Path) -> Any:

@@ -67,19 +67,14 @@ def release(founder: Linux) -> None:
 def wait_for_credit(observer: Linux, volunteer: Linux, *kinds: str) -> None:
     """Waits until more of a volunteer's work has counted. Asserts that nobody is penalized."""
 
-    credits: list[np.ndarray] = []
-
-    def has_grown() -> bool:
+    def credit() -> np.ndarray:
         threading.Event().wait(LOOKS_EVERY_S)
         assert volunteer.node.popen.poll() is None, volunteer.node.describe()
-        done = observer.attempt("credits", "tuned", "--json")
-        if done.rc != 0:  # the only trusted node has just restarted, and is still loading
-            return False
-        rows = {row["peer_id"]: row for row in done.lines[-1]}
-        credits.append(np.array([rows.get(volunteer.peer_id, {}).get(kind, 0) for kind in kinds]))
-        return all(credits[-1] > credits[0])
+        rows = {row["peer_id"]: row for row in observer.ask("credits", "tuned")}
+        return np.array([rows.get(volunteer.peer_id, {}).get(kind, 0) for kind in kinds])
 
-    until(has_grown, SLOW_S, f"{kinds} of {volunteer.home.name} count")
+    before = credit()
+    until(lambda: all(credit() > before), SLOW_S, f"{kinds} of {volunteer.home.name} count")
     for row in observer.ask("status", "tuned")["volunteers"]["peers"]:
         assert row["standing"] not in ("quarantined", "suspended"), row
         assert not row["until_ms"], row
