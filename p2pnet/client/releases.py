@@ -55,6 +55,9 @@ async def find(connection: Connection, name: str) -> NetworkInfo:
     if found is None:
         await check_not_ended(connection, name)
         await Recipients(connection, policy).check_any_is_up()
+        if policy.trusted:  # the first of them may have come back since the lookup
+            found = await look_up(connection, name)
+    if found is None:
         model, _, step = name.rpartition("@")
         if (step.isdecimal() or number_in(step)) and model and not is_network_id(model):
             raise NotFoundError(

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import ask_each, call_each
 from p2pnet.client.connection import Connection
+from p2pnet.errors import UnreachableError
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.replication.single_replica import read_from_any
@@ -24,6 +25,7 @@ QUERIED_MAX = 256  # the maximum number of members that one query asks
 NEAREST = 8  # the members closest to a network's name or id replicate its log
 SURVEY_TIMEOUT_S = 3.0
 NEAREST_TIMEOUT_S = 1.0  # short, because every submission of an unused name waits for these
+TRUSTED_TIMEOUT_S = 15.0  # if no trusted node has answered within that
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,9 @@ async def find_logs(
     With `closed`, those of cancelled networks instead. Only the peers are asked that the policy
     relies on. The `details` save reading the logs; they are empty unless the policy has trusted
     nodes to rely on.
+
+    Raises:
+        UnreachableError: trusted nodes are online, but none says whether that name exists.
     """
     members = await connection.live_member_records()
     alive = {record.peer_id for record in members}
@@ -86,6 +91,12 @@ async def find_logs(
     timeout_s = NEAREST_TIMEOUT_S if name else SURVEY_TIMEOUT_S
     request = log_pb2.ListLogsRequest(name=name, wants_details=details and bool(policy.trusted))
     replies = await call_each(connection, [*asked][:QUERIED_MAX], request, timeout_s)
+    if name and policy.trusted and asked and not replies:
+        replies = await call_each(connection, asked, request, TRUSTED_TIMEOUT_S)
+        if not replies:
+            raise UnreachableError(
+                f"the trusted nodes of {policy.name} do not answer: try again in a minute"
+            )
     summaries: dict[str, list[tuple[log_pb2.LogSummary, str]]] = {}
     for source, reply in replies.items():
         for log in reply.logs:
