@@ -64,6 +64,16 @@ def release(founder: Linux) -> None:
     founder.type("propose", "--release", "latest", "--of", "tuned")
 
 
+def wait_for_a_round(founder: Linux) -> None:
+    """Waits until another round ends. Under Wine, a node that loads a model answers slowly."""
+
+    def rounds() -> int:
+        return (founder.home / ".p2pnet" / "events.jsonl").read_bytes().count(b'"round_over"')
+
+    before = rounds()
+    until(lambda: rounds() > before, SLOW_S, "a round ends")
+
+
 def wait_for_credit(observer: Linux, volunteer: Linux, *kinds: str) -> None:
     """Waits until more of a volunteer's work has counted. Asserts that nobody is penalized."""
 
@@ -185,9 +195,11 @@ def test_a_windows_founder_and_trusted_node(tmp_path: Path) -> None:
             bob.join(link)
             cleo.join(link)
             train(zoe)
+            wait_for_a_round(zoe)
             wait_for_credit(bob, cleo, "updates")
             kill_and_restart(zoe)
             zoe.sees("Job: tuned")
+            wait_for_a_round(zoe)
             wait_for_credit(bob, cleo, "updates")
             release(zoe)
             bob.sees("Release: v1")
