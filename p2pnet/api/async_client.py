@@ -21,7 +21,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.waits import working
 from p2pnet.client import datasets, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
-from p2pnet.client.connection import with_timeout
+from p2pnet.client.connection import check_trusted_online, with_timeout
 from p2pnet.client.inference.chat_lookup import find_for_chat
 from p2pnet.client.inference.prompt_choice import store_choice
 from p2pnet.client.local_node import control_socket
@@ -201,7 +201,10 @@ class AsyncClient(Governance, ModelImporter):
 
     async def networks(self) -> list[dict[str, Any]]:
         """Lists the networks that members host, as `p2pnet networks --json` prints them."""
-        return await with_timeout(self.session.networks(), LIST_NETWORKS_S)
+        rows = await with_timeout(self.session.networks(), LIST_NETWORKS_S)
+        if not rows:
+            await with_timeout(check_trusted_online(self.session))
+        return rows
 
     async def watch(
         self, *networks: NetworkRef, for_s: float | None = None

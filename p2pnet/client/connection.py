@@ -89,6 +89,15 @@ async def online_trusted(connection: Connection, policy: Policy) -> list[str]:
     return online
 
 
+async def check_trusted_online(connection: Connection) -> None:
+    """Raises UnreachableError if the user's community has no trusted node online."""
+    policy = await connection.policy()
+    if policy.trusted and not await online_trusted(connection, policy):
+        raise UnreachableError(
+            f"the trusted nodes of {policy.name} are offline: try again when they are back"
+        )
+
+
 async def check_admitted(connection: Connection, policy: Policy) -> None:
     """Raises UnreachableError if the trusted nodes seem offline only since they refuse the node."""
     if policy.community_id and (why := (await connection.info()).why_refused):

@@ -73,7 +73,7 @@ async def find_logs(
     nodes to rely on.
 
     Raises:
-        UnreachableError: trusted nodes are online, but none says whether that name exists.
+        UnreachableError: trusted nodes are online, but none answers.
     """
     members = await connection.live_member_records()
     alive = {record.peer_id for record in members}
@@ -91,7 +91,7 @@ async def find_logs(
     timeout_s = NEAREST_TIMEOUT_S if name else SURVEY_TIMEOUT_S
     request = log_pb2.ListLogsRequest(name=name, wants_details=details and bool(policy.trusted))
     replies = await call_each(connection, [*asked][:QUERIED_MAX], request, timeout_s)
-    if name and policy.trusted and asked and not replies:
+    if policy.trusted and asked and not replies:
         replies = await call_each(connection, asked, request, TRUSTED_TIMEOUT_S)
         if not replies:
             raise UnreachableError(
@@ -133,8 +133,28 @@ async def read_replicated_log(connection: Connection, log: ReplicatedLog) -> His
 async def read_replicated_logs(
     connection: Connection, logs: Mapping[str, ReplicatedLog]
 ) -> list[History]:
-    """Reads several results of `find_logs`, and omits those that cannot be read."""
-    found = await ask_each(logs, lambda key: read_replicated_log(connection, logs[key]))
+    """Reads several results of `find_logs`, and omits those that are invalid.
+
+    Without trusted nodes it omits all that cannot be read, since any member can list a log.
+
+    Raises:
+        UnreachableError: trusted nodes have listed a log, but do not send it.
+    """
+    unanswered: list[str] = []
+
+    async def read(network_id: str) -> History:
+        try:
+            return await read_replicated_log(connection, logs[network_id])
+        except UnreachableError:
+            unanswered.append(logs[network_id].name)
+            raise
+
+    found = await ask_each(logs, read)
+    if unanswered and (policy := await connection.policy()).trusted:
+        raise UnreachableError(
+            f"the trusted nodes of {policy.name} do not send the log of {min(unanswered)}: "
+            "try again in a minute"
+        )
     return list(found.values())
 
 

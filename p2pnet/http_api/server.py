@@ -212,8 +212,7 @@ class Api:
     async def _models(self) -> list[dict[str, Any]]:
         read_at, rows = self._listed
         if read_at + LIST_S <= time.monotonic():
-            networks = [] if self._releases_only else await self._client.networks()
-            names = [row["name"] for row in networks[:NETWORKS_MAX]]
+            names = [] if self._releases_only else await self._network_names()
             kinds = dict(zip(names, await asyncio.gather(*map(self._kind, names)), strict=True))
             if (community := await self._client.session.community()) and community.release:
                 kinds[community.name] = "community"
@@ -225,6 +224,15 @@ class Api:
             rows.sort(key=lambda row: (row["kind"] != "community", row["kind"] != "imported"))
             self._listed = time.monotonic(), rows
         return rows
+
+    async def _network_names(self) -> list[str]:
+        try:
+            networks = await self._client.networks()
+        except UnreachableError:
+            if await self._client.session.community() is None:
+                raise
+            return []  # a model that this machine holds needs no trusted node
+        return [row["name"] for row in networks[:NETWORKS_MAX]]
 
     async def _kind(self, name: str) -> str:
         with suppress(P2PNetError):

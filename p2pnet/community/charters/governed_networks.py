@@ -15,7 +15,7 @@ from p2pnet.client.replicated_logs import find_logs
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.community.charters.charter_actions import SHORT, Governed
 from p2pnet.community.charters.charters import find_charter, versions_of
-from p2pnet.errors import RemoteError, UsageError
+from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import (
     Delegation,
@@ -104,7 +104,15 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
     last, restricts = state.current, state.terms.datasets or state.access != Access().shown()
     decisions = await _decisions(session, state)
     policy = policy_of(last)
-    for network in await _candidates(session, decisions, await _unconcerned(session, decisions)):
+    try:
+        networks = await _candidates(session, decisions, await _unconcerned(session, decisions))
+    except UnreachableError as error:
+        logger.warning(
+            "networks that the charter does not list may lack the decision (%s): run "
+            "`p2pnet charter apply NETWORK --charter %s` for each", error, charter_id,
+        )  # fmt: skip
+        networks = await _candidates(session, decisions, {})
+    for network in networks:
         how = f"`p2pnet charter apply {network.network_id} --charter {charter_id}`"
         try:
             by = governed((status := await session.status(network)).access)

@@ -10,7 +10,7 @@ from p2pnet.client import datasets
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
 from p2pnet.community.migration.succession import latest_networks, manifest_of
-from p2pnet.errors import RemoteError, UsageError
+from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.entries import peek
 from p2pnet.log.frozen import is_community_release
@@ -31,6 +31,15 @@ async def delete_leftovers(
     Args:
         cancelled: the ids of networks whose logs may not show that yet.
     """
+    try:
+        await _delete_leftovers(session, governor, cancelled)
+    except UnreachableError as error:
+        logger.warning("releases' datasets are left until the next `p2pnet prune`: %s", error)
+
+
+async def _delete_leftovers(
+    session: Session, governor: KeyPair, cancelled: Collection[str]
+) -> None:
     community = await session.community()
     closed = {} if community is None else await find_logs(session, closed=True)
     if community is None or not (closed or cancelled):
