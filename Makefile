@@ -54,8 +54,8 @@ NOT_IN_CLUSTER = tests/cluster/releases $(R34) $(WINDOWS_NODES)
 NOT_IN_OTHERS = tests/cluster tests/bar $(OLLAMA_TESTS) $(TRL_TESTS)
 
 # The targets that `make release-check` runs. The long ones start first.
-PARTS = bench-smoke release-r34 release-cluster release-versions windows release-others release-bar \
-  other-cpus s3 lowest-versions ollama arm64 trl triton release-alone
+PARTS = release-cluster release-r34 release-versions windows release-bar release-others other-cpus \
+  s3 lowest-versions ollama arm64 trl triton release-alone bench-smoke
 
 .PHONY: arm64 bench-smoke ollama triton lowest-versions
 .PHONY: release-versions release-bar release-r34 release-cluster release-others release-alone

@@ -10,7 +10,7 @@ import pytest
 
 SCRIPT = Path(__file__).parents[1] / "tools" / "release-check.sh"
 MAKEFILE = """\
-first second third timed-alone:
+first second third timed-alone bench-smoke:
 \t@echo $@ >>build/ran
 \t@test ! -e build/$@.broken
 editing:
@@ -63,9 +63,10 @@ def test_only_failed_parts_are_repeated_until_the_next_commit() -> None:
     assert check(*parts) == (parts, "")
 
 
-def test_parts_run_side_by_side_unless_they_measure_time() -> None:
+@pytest.mark.parametrize("timed", ["timed-alone", "bench-smoke"])
+def test_parts_run_side_by_side_unless_they_measure_time(timed: str) -> None:
     os.mkfifo("build/pipe")  # at which each of two parts waits for the other
-    assert check("timed-alone", "writing", "reading", at_once=3) == (["writing", "timed-alone"], "")
+    assert check(timed, "writing", "reading", at_once=3) == (["writing", timed], "")
 
 
 def test_ignoring_errors_does_not_pass_a_part(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@
 #     tools/release-check.sh TARGET...
 #
 # Many parts mostly wait, so AT_ONCE of them run side by side, each with one test at a time. Those
-# whose name ends in "-alone" measure time, and run last, one by one. A part that fails does not
+# named "*-alone" or "bench-*" measure time, and run last, one by one. A part that fails does not
 # stop the others. The results and logs are in build/release-check/COMMIT.
 set -euo pipefail
 trap 'exit 130' INT # Ctrl-C ends the whole check, and not only its current parts
@@ -61,7 +61,7 @@ together='' alone=''
 for part; do
   if [ -e "$results/$part.passed" ]; then
     echo "== $part has already passed, in $(cat "$results/$part.passed")"
-  elif [[ $part == *-alone ]]; then
+  elif [[ $part == *-alone || $part == bench-* ]]; then
     alone+=" $part"
   else
     together+=" $part"
