@@ -211,6 +211,7 @@ def test_guest_time_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     busy = idle._replace(user=idle.user + 40.0, guest=40.0)  # 4 CPUs, for 10 s
     times = iter([idle, busy, busy._replace(idle=busy.idle + 40.0)])
     monkeypatch.setattr(psutil, "cpu_times", lambda: next(times))
+    monkeypatch.setattr(os, "times", lambda: idle)  # this process's time must not advance
     watch = MachineMonitor(list)
     assert (watch().busy, watch().busy) == (1.0, 0.0)
 
