@@ -29,7 +29,7 @@ from p2pnet.v1.pnode_pb2 import UpdateReport
 MACHINE = "2.13.0+cpu", "41264360c763a407"
 # By optimizer ("": a classifier): loss, answers, correct ones, the update's digest.
 RECORDED: dict[str, tuple[float, int, int, str]] = {
-    "": (1.275954, 80, 17, "CLS"),
+    "": (1.275954, 80, 17, "f4b07c3ced34232f"),
     "AdamW": (4.707767, 190, 26, "5d70ce7e455b697b"),
     "Muon": (4.463083, 190, 32, "5e605c10dfd556a3"),
 }
