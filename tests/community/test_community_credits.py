@@ -47,5 +47,8 @@ async def test_generations_add_up_even_if_one_is_cancelled(tmp_path: Path) -> No
 
         for node in trusted:
             swarm.kill(node)
+        with pytest.raises(UnreachableError, match="trusted nodes of club do not answer"):
+            await all_jobs(session)
+        await swarm.until(lambda: not any(map(swarm.is_seen, trusted)))
         with pytest.raises(UnreachableError, match="trusted nodes of club are offline"):
             await all_jobs(session)
