@@ -128,7 +128,7 @@ other-cpus: $(READY)
 arm64: $(ARM64)/.ready
 	set -e; for cpu in neoverse-n1 cortex-a72; do \
 	  QEMU_CPU=$$cpu tools/arm64.sh python -m pytest -q --noconftest \
-	    'tests/vnode/kernels/test_kernels.py::test_every_cpu_gives_the_same_bits[this]'; \
+	    'tests/compute/kernels/test_kernels.py::test_every_cpu_gives_the_same_bits[this]'; \
 	done
 
 s3: $(READY)

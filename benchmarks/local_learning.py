@@ -28,8 +28,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.flop_counter import FlopCounterMode
 
+from p2pnet.compute.components import init_seed
 from p2pnet.data.datasets import batches, open_data
-from p2pnet.vnode.layers.components import init_seed
 
 Batches = Iterator[tuple[Tensor, Tensor]]
 BATCH, SEQUENCES = 32, 16

@@ -15,6 +15,8 @@ from statistics import median
 
 import numpy as np
 
+from p2pnet.compute.quantization import ROWS, can_quantize, quantize
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.catalogue.components import COMPONENTS
@@ -25,8 +27,6 @@ from p2pnet.language.models.families import design
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 from p2pnet.platforms.system import usable_cpus
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.quantization import ROWS, can_quantize, quantize
-from p2pnet.vnode.state import PARAM, encode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -9,4 +9,4 @@ shift
 target=$PWD/build/triton
 "$bin/uv" pip install --quiet --python "$bin/python" --no-deps --target "$target" triton==3.9.0
 PYTHONPATH="$PWD:$target" TRITON_INTERPRET=1 \
-  "$bin/pytest" -q "$@" tests/vnode/language_layers/test_dequantize.py
+  "$bin/pytest" -q "$@" tests/compute/weights/test_dequantize.py

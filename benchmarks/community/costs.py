@@ -21,6 +21,7 @@ import torch
 import zstandard
 
 from benchmarks.community.workload import LENGTH, VOCABULARY, write_model
+from p2pnet.compute.state import PARAM, encode_state, view_state
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
@@ -38,7 +39,6 @@ from p2pnet.testing.environment.bandwidth import SharedLink
 from p2pnet.testing.environment.event_loop import ProcessLoop, running
 from p2pnet.testing.environment.world import World
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.state import PARAM, encode_state, view_state
 from p2pnet.vnode.training import local_trainer
 
 T = TypeVar("T")

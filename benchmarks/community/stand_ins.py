@@ -21,6 +21,7 @@ import numpy as np
 
 from benchmarks.community.costs import TRAINING, Meter, MeteredCompute
 from p2pnet.base.driver import loop_time
+from p2pnet.compute.state import PARAM, encode_state, view_state
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import WEIGHT_BYTES, trained_values
 from p2pnet.graph.stages import stages_of
@@ -33,7 +34,6 @@ from p2pnet.rounds.host import round_samples
 from p2pnet.rounds.host.round_samples import locate
 from p2pnet.rounds.host.round_trainer import RoundTrainer
 from p2pnet.v1.pnode_pb2 import UpdateReport
-from p2pnet.vnode.state import PARAM, encode_state, view_state
 
 _VECTOR = f"{PARAM}weight"
 _TRAINED_VNODES = 3

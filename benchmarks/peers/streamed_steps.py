@@ -23,6 +23,8 @@ import torch
 from benchmarks.one_pack import random_states
 from benchmarks.peers import control
 from benchmarks.runtime.models import CONFIGS
+from p2pnet.compute.weights.disk_state import CheckedFile, DiskState
+from p2pnet.compute.weights.layer_window import LayerWindow
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
@@ -32,8 +34,6 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.language.models.families import design
 from p2pnet.platforms.system import share_heap, trim_heap
 from p2pnet.vnode.executor import keep_memory
-from p2pnet.vnode.streaming.disk_state import CheckedFile, DiskState
-from p2pnet.vnode.streaming.layer_window import LayerWindow
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -35,13 +35,13 @@ from p2pnet.client.release_checks import (
 )
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.stored_commits import commit_to_export
+from p2pnet.compute.state import decode_state, encode_export, model_digest, weights_of
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.swarm_defaults import inherited_access
 from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import States
-from p2pnet.vnode.state import decode_state, encode_export, model_digest, weights_of
 
 if TYPE_CHECKING:
     from torch import Tensor

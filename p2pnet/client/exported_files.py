@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Self
 
+from p2pnet.compute.state import model_digest
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.state import model_digest
 
 ONNX, GGUF = ".onnx", ".gguf"
 FILE_SUFFIXES = (".safetensors", ".npz", ".pt", ".pth", ONNX)

@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from p2pnet.base.units import format_size
 from p2pnet.client.log_reading import history_of, states_after
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.stored_weights import hash_states, in_order_of_names
 from p2pnet.errors import ForgedError, NotFoundError, RefusedError, ResourceError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
@@ -23,7 +24,6 @@ from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.transfers import LARGE_BYTES
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.records_pb2 import Pin
-from p2pnet.vnode.stored_weights import hash_states, in_order_of_names
 
 logger = logging.getLogger(__name__)
 

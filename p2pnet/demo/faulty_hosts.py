@@ -8,10 +8,17 @@ from typing import Self
 
 import numpy as np
 
+from p2pnet.compute.state import (
+    PARAM,
+    HeldGradients,
+    decode_state,
+    encode_state,
+    to_array,
+    to_tensor,
+)
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import INT8_BLOCK, Array
-from p2pnet.vnode.state import PARAM, HeldGradients, decode_state, encode_state, to_array, to_tensor
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 

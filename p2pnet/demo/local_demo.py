@@ -23,12 +23,12 @@ from p2pnet.cli.output import print_json
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.cli.still_working import watching
 from p2pnet.client.session import Session
+from p2pnet.compute.state import model_digest
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.errors import LocalError, P2PNetError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.testing.local_swarm import LocalNode, LocalSwarm
 from p2pnet.v1 import control_pb2
-from p2pnet.vnode.state import model_digest
 
 EPOCHS = 12
 BATCH_SIZE = 32
@@ -302,8 +302,8 @@ def plain_torch_digest(graph: CompiledGraph, x: Any, y: Any) -> str:
     import torch
     from torch import nn
 
-    from p2pnet.vnode.layers.components import init_seed
-    from p2pnet.vnode.layers.modules import Add
+    from p2pnet.compute.components import init_seed
+    from p2pnet.compute.layers.modules import Add
 
     torch.set_num_threads(1)
     layers: dict[str, nn.Module] = {}

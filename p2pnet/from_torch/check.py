@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from p2pnet.base.units import format_size
+from p2pnet.compute.state import BUFFER, PARAM
 from p2pnet.errors import MalformedError, ResourceError, SpecError
 from p2pnet.from_torch.random_batches import Batch, RandomBatches, SameNoise
 from p2pnet.from_torch.reference import Reference, Results, sample
@@ -32,7 +33,6 @@ from p2pnet.graph.settings import TARGET, Settings
 from p2pnet.hops.tensors import Array
 from p2pnet.node.hardware import free_memory_bytes
 from p2pnet.vnode.stage_plan import Operation
-from p2pnet.vnode.state import BUFFER, PARAM
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics

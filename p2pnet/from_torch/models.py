@@ -14,6 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pnet.compute.layers.operator_graph import constant_of
+from p2pnet.compute.state import BUFFER, PARAM, encode_state
 from p2pnet.errors import SpecError
 from p2pnet.from_torch.capture import Forward, Tensors, capture
 from p2pnet.from_torch.layers import Recognizer
@@ -37,8 +39,6 @@ from p2pnet.graph.catalogue.operator_graphs import CONSTANT_KIND, OPERATOR_GRAPH
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.settings import DTYPE, INTEGER_DTYPE
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.operator_graph import constant_of
-from p2pnet.vnode.state import BUFFER, PARAM, encode_state
 
 
 def spec_of(model: nn.Module, **options: Any) -> dict[str, Any]:

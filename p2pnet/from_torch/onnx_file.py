@@ -14,13 +14,13 @@ from torch import Tensor, nn
 
 from p2pnet.base.datadir import write_shared
 from p2pnet.base.installation import install_command
+from p2pnet.compute.layers.module_factory import module_factory
+from p2pnet.compute.layers.modules import Embedding
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.module_factory import module_factory
-from p2pnet.vnode.layers.modules import Embedding
 
 _ONNX_BYTES_MAX = 2_000_000_000  # protobuf's limit for one file
 

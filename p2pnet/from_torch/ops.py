@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pnet.compute.layers.operator_graph import overload_of
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.operator_graphs import Batch, ByMode, leaves
 from p2pnet.graph.catalogue.operators import ITEM, OPERATORS
-from p2pnet.vnode.layers.operator_graph import overload_of
 
 INPUT, STORED = "input", "stored"  # sources, whose only argument is their name or their `Stored`
 UPDATE = "update"  # makes its argument `value` the new value of its `buffer`

@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from p2pnet.compute.layers.operator_costs import CostMeter
+from p2pnet.compute.layers.operator_graph import dry_run, traits_of
 from p2pnet.errors import SpecError
 from p2pnet.from_torch.ops import CAST, UPDATE, Op, Stored, descendants
 from p2pnet.graph.catalogue.functions import pack_constant
@@ -27,8 +29,6 @@ from p2pnet.graph.catalogue.operator_graphs import (
 from p2pnet.graph.catalogue.operators import LAYOUT
 from p2pnet.graph.catalogue.shapes import ShapeError
 from p2pnet.graph.settings import BATCH_MAX
-from p2pnet.vnode.layers.operator_costs import CostMeter
-from p2pnet.vnode.layers.operator_graph import dry_run, traits_of
 
 _IN_STATES = (torch.float32, torch.int64)
 _SMALL_BATCHES = (2, 16)  # the second is for a loss that needs several samples

@@ -10,10 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pnet.compute.state import OPTIMIZER, decode_state, encode_state
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON, OPTIMIZERS
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
 
 Places = Mapping[str, tuple[str, str]]  # by a weight's name in torch: its VNode, and its name there
 

@@ -1,6 +1,6 @@
 """Builds a LoRA network from a base network: its weights frozen, plus trainable low-rank updates.
 
-Every linear layer except the last gets an `Adapter` node; see `p2pnet.vnode.layers.lora`.
+Every linear layer except the last gets an `Adapter` node; see `p2pnet.compute.layers.lora`.
 """
 
 from __future__ import annotations

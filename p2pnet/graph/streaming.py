@@ -1,7 +1,7 @@
 """The memory of an inner loop that streams its frozen weights from the disk. Sans-I/O.
 
 It holds the quantized matrices of two layers: the one that computes, and the next. Embeddings and
-the output layer are read a few rows at a time. See `p2pnet.vnode.streaming`.
+the output layer are read a few rows at a time. See `p2pnet.compute.weights`.
 """
 
 from __future__ import annotations

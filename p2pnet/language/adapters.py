@@ -27,6 +27,7 @@ from p2pnet.client.provenance import inheritance_from
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
+from p2pnet.compute.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, usual_lr, with_adapters
@@ -53,7 +54,6 @@ from p2pnet.language.models.families import design
 from p2pnet.language.release_memory import release_warning
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.log_pb2 import Inheritance
-from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 
 logger = logging.getLogger(__name__)
 

@@ -21,6 +21,8 @@ from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import datasets
 from p2pnet.client.inference.held_release import ask_own_node
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.quantization import can_quantize, quantize
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.data.arrays import Samples
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, SpecError, UsageError
@@ -42,8 +44,6 @@ from p2pnet.language.models.families import design, with_trainable_nodes
 from p2pnet.language.text.tokenizer import ByteTokenizer, PretrainedTokenizer, Tokenizer
 from p2pnet.records.datasets import open_dataset
 from p2pnet.v1.records_pb2 import Dataset
-from p2pnet.vnode.quantization import can_quantize, quantize
-from p2pnet.vnode.state import PARAM, encode_state
 
 logger = logging.getLogger(__name__)
 

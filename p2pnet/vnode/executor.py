@@ -1,8 +1,8 @@
 """The compute workers: the threads in which all torch code of a node runs.
 
 `run` gives a function the whole node, always in the first worker, so it needs no locks. `run_for`
-lets training use several workers at once, and `p2pnet.vnode.parallel` borrows idle ones. Urgent
-calls pause all others (`p2pnet.vnode.preemption`), and have a spare thread in case that includes
+lets training use several workers at once, and `p2pnet.compute.parallel` borrows idle ones. Urgent
+calls pause all others (`p2pnet.compute.preemption`), and have a spare thread in case that includes
 the first worker.
 
 torch is imported at first use, or earlier by `warm`. torch has a grad mode and a number of threads
@@ -29,10 +29,10 @@ from typing import Any, TypeVar
 from p2pnet.base import clock
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.units import CPU, GPU_ENVIRONMENT
+from p2pnet.compute.parallel import BORROW, JOIN
+from p2pnet.compute.preemption import ANTICIPATION_S, IS_URGENT, PAUSE, PreemptionBudget
 from p2pnet.errors import CancelledByUs, ResourceError
 from p2pnet.platforms.system import set_malloc
-from p2pnet.vnode.parallel import BORROW, JOIN
-from p2pnet.vnode.preemption import ANTICIPATION_S, IS_URGENT, PAUSE, PreemptionBudget
 from p2pnet.vnode.shared_weights import SharedWeights
 
 logger = logging.getLogger(__name__)
@@ -176,7 +176,7 @@ class ComputePool:
         """Switches to the CPU if the GPU's memory has run out."""
         if "torch" not in sys.modules:
             return False
-        from p2pnet.vnode.layers.devices import is_out_of_memory
+        from p2pnet.compute.devices import is_out_of_memory
 
         if not is_out_of_memory(error):
             return False
@@ -464,7 +464,7 @@ class ComputePool:
         torch.set_num_threads(self.threads)
         torch.set_grad_enabled(True)
         if self.device != CPU:
-            from p2pnet.vnode.layers.devices import select
+            from p2pnet.compute.devices import select
 
             select(self.device)
         self._ready.add(threading.get_ident())
@@ -508,6 +508,6 @@ def _fingerprint(device: str) -> str:
 
 
 def _release_gpu_memory(device: str) -> None:
-    from p2pnet.vnode.layers.devices import release_memory
+    from p2pnet.compute.devices import release_memory
 
     release_memory(device)

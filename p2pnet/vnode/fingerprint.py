@@ -26,9 +26,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from p2pnet.compute.devices import is_deterministic, model_of, seeded
+from p2pnet.compute.optimizers import Optimizer
 from p2pnet.graph.attestations import STEPS_CHARS
-from p2pnet.vnode.layers.devices import is_deterministic, model_of, seeded
-from p2pnet.vnode.training.optimizers import Optimizer
 
 _SIZES = ((3, 5, 7), (33, 65, 17), (64, 256, 256), (1, 1024, 96))  # matrix sizes, some of them odd
 

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 
 from p2pnet.base.units import CPU, CUDA, MPS
+from p2pnet.compute import devices
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.settings import TARGET
 from p2pnet.node.measure_flops import SECONDS, best_gflops
-from p2pnet.vnode.layers import devices
 from p2pnet.vnode.training.component import Component
 
 SIZE = 4096  # of the matrices whose product is timed

@@ -18,6 +18,7 @@ from small_network import batch, plain, submit, train
 
 from p2pnet.api.network_weights import fetch_weights, write_weights
 from p2pnet.client.connection import with_timeout
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import ForgedError, ResourceError, UnreachableError, UsageError
 from p2pnet.orchestrator.requests import SNAPSHOT_S
 from p2pnet.orchestrator.training import commits
@@ -25,7 +26,6 @@ from p2pnet.storage.transfers import CHUNK_BYTES
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.vnode.hosting.loading import LoadedVNodes
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -28,6 +28,7 @@ from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.base.keys import sha256
+from p2pnet.compute.state import model_digest
 from p2pnet.log.network_log import LogOnPeers
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net import object_store
@@ -36,7 +37,6 @@ from p2pnet.storage.local_blobs import LocalBlobs
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.orchestrator_pb2 import StatusReply
-from p2pnet.vnode.state import model_digest
 
 if TYPE_CHECKING:
     from scale import Scale

@@ -26,13 +26,13 @@ from tiny_language import CONTEXT, SPEC
 from p2pnet import AsyncNetwork
 from p2pnet.bootstrap.link import parse_link
 from p2pnet.community.membership import invitations
+from p2pnet.compute.state import decode_state, encode_state
 from p2pnet.data.token_samples import write_samples
 from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, flat, pack, unpack
 from p2pnet.log.jobs import DONE
 from p2pnet.rounds.community.member import comparator
 from p2pnet.rounds.community.orchestrator import screens, trust
 from p2pnet.rounds.planning import round_sizes
-from p2pnet.vnode.state import decode_state, encode_state
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 

@@ -28,12 +28,12 @@ from small_network import SMALL, train
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnet.client import submission
+from p2pnet.compute.layers.operator_graph import OperatorGraph
 from p2pnet.errors import P2PNetError, SpecError
 from p2pnet.from_torch import conversion
 from p2pnet.from_torch.random_batches import SameNoise
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator import orchestrator_shell
-from p2pnet.vnode.layers.operator_graph import OperatorGraph
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -20,6 +20,7 @@ from small_network import SMALL, small_graph, submit
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import auto_settings, ownership, submission
 from p2pnet.client.networks import NetworkInfo, access_of
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.graph.compiler import from_json
 from p2pnet.inspection.network_json import status_json
@@ -30,7 +31,6 @@ from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, open_manifest
 from p2pnet.records.policy import SWARM_POLICY, Policy
 from p2pnet.vnode.hosting.tenancy_shell import why_untrusted_hosts
-from p2pnet.vnode.state import PARAM, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -13,10 +13,10 @@ from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import ownership
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import RefusedError
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -17,6 +17,7 @@ from small_network import batch, plain, plain_output, plain_weights, small_graph
 from p2pnet import AsyncNetwork
 from p2pnet.base.keys import sha256
 from p2pnet.client import submission
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.errors import ForgedError, UnreachableError
 from p2pnet.log import restrictions
 from p2pnet.log.cache import open_log
@@ -27,7 +28,6 @@ from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.storage.retention import UNNAMED_KEPT_S
 from p2pnet.v1 import log_pb2, vnode_pb2
 from p2pnet.v1.common_pb2 import BlobRef
-from p2pnet.vnode.state import PARAM, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -19,6 +19,7 @@ from p2pnet.client import ownership, submission
 from p2pnet.client import session as module
 from p2pnet.client.inference.batched import infer_all
 from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.orchestrator.controller_shell import (
     CLOSED_TTL_S,
@@ -29,7 +30,6 @@ from p2pnet.records.keyspace import name_key, network_key
 from p2pnet.records.manifest import Terms, open_manifest
 from p2pnet.v1.common_pb2 import Signed
 from p2pnet.v1.records_pb2 import Record
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -18,6 +18,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.client import ownership, submission
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.session import NetworkInfo
+from p2pnet.compute.state import encode_state
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.controller import RETAIN_AGAIN_S
@@ -25,7 +26,6 @@ from p2pnet.records.manifest import Terms
 from p2pnet.storage.garbage_collector import CHECK_EVERY_S_MAX, FIRST_CHECK_S
 from p2pnet.storage.retention import UNNAMED_KEPT_S, UPLOAD_KEPT_S, BlobRetention
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.state import encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio", limit_s=10 * UPLOAD_KEPT_S)
 

@@ -15,10 +15,10 @@ from p2pnet.base.keys import MANIFEST, KeyPair, sha256
 from p2pnet.client import submission
 from p2pnet.client.session import Session
 from p2pnet.client.submission import INITIAL_COPIES
+from p2pnet.compute.state import encode_state
 from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2, gossip_pb2
-from p2pnet.vnode.state import encode_state
 
 pytestmark = pytest.mark.runs_on("asyncio")
 

@@ -12,8 +12,8 @@ from node_users import user_of
 from small_network import SMALL, SNAPSHOT_EVERY, plain, train
 
 from p2pnet import AsyncClient, AsyncNetwork
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import NotFoundError, UnreachableError
-from p2pnet.vnode.state import model_digest
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.medium]
 

@@ -14,11 +14,11 @@ from restricted_requests import requests
 from small_network import SMALL, SNAPSHOT_EVERY, batch, plain, small_graph, train
 
 from p2pnet.client import submission
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import P2PNetError, RefusedError, SpecError
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.hops.tensors import encode
 from p2pnet.v1 import data_pb2, vnode_pb2
-from p2pnet.vnode.state import model_digest
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.medium]
 

@@ -9,7 +9,7 @@ from digits import DIGITS, digits_batches, torch_reference
 from swarm import Swarm
 
 import p2pnet
-from p2pnet.vnode.state import model_digest
+from p2pnet.compute.state import model_digest
 
 
 @pytest.fixture(scope="module")

@@ -11,12 +11,12 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pnet.compute.components import init_seed
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.components import init_seed
 
 STEPS = 25
 BATCH = 64

@@ -14,11 +14,11 @@ from virtual_time import run_in_virtual_time
 
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
+from p2pnet.compute.state import model_digest
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.log.entries import parse_entry
 from p2pnet.training.feeder.feeder_shell import TrainingRun
-from p2pnet.vnode.state import model_digest
 
 _LIMIT_S = 36_000.0  # of virtual time
 

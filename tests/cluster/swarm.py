@@ -68,7 +68,7 @@ def preloaded_fork_server() -> ForkServer:
             "p2pnet.cli",
             "p2pnet.node.pnode",
             "p2pnet.api.blocking",
-            "p2pnet.vnode.layers.components",
+            "p2pnet.compute.components",
         ),
         "torch._dynamo",  # imported by the first optimizer, which takes over a second
         python=PYTHON,

@@ -26,13 +26,13 @@ from p2pnet.client import submission
 from p2pnet.client.release_checks import digest_of
 from p2pnet.community.charters import charters
 from p2pnet.community.releases import releases
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.records import service
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import Terms, open_manifest
 from p2pnet.v1.records_pb2 import Pin, Release, SignedService
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

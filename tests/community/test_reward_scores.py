@@ -9,8 +9,8 @@ from objective_jobs import GRPO, earlier_rewards, imported, pairs, write_model
 
 from p2pnet.cli.community.releases import _release_text
 from p2pnet.client.callbacks import Callback
+from p2pnet.compute.backends.cpu.kernels import codegen, matmul
 from p2pnet.errors import RefusedError, UsageError
-from p2pnet.vnode.kernels import codegen, matmul
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

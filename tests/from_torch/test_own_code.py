@@ -13,6 +13,7 @@ import torch.nn.functional as F
 from own_code import VAE, FocalLoss, classifier, evidence_loss
 from torch import Tensor, nn
 
+from p2pnet.compute.state import decode_state, weights_of
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.from_torch.conversion import convert
@@ -21,7 +22,6 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.default_split import is_splittable
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.state import decode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 pytestmark = pytest.mark.medium

@@ -14,13 +14,13 @@ from own_code import VAE, FocalLoss, classifier, evidence_loss
 from scale import Scale
 from torch import nn
 
+from p2pnet.compute.layers.operator_graph import overload_of
 from p2pnet.errors import MalformedError, SpecError
 from p2pnet.from_torch.models import spec_of
 from p2pnet.graph.catalogue.operator_graphs import VALUE_DTYPES
 from p2pnet.graph.catalogue.operators import ITEM, OPERATORS
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.layers.operator_graph import overload_of
 from p2pnet.vnode.training.component_factory import make_component
 
 pytestmark = [pytest.mark.more, pytest.mark.filterwarnings("ignore")]  # torch's, on odd arguments

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pnet.compute.state import InputGradients
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import (
     INPUT_GRADIENTS_KEPT,
@@ -22,7 +23,6 @@ from p2pnet.graph.memory import vnode_bytes
 from p2pnet.graph.settings import EXPERTS
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import stages_of
-from p2pnet.vnode.state import InputGradients
 
 WIDE = {"in_features": 4, "out_features": 4}
 

@@ -24,6 +24,7 @@ from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.components import init_seed
 from p2pnet.errors import RemoteError, SpecError, UsageError
 from p2pnet.graph.catalogue.components import HIVEMIND
 from p2pnet.graph.compiled import CompiledGraph
@@ -36,7 +37,6 @@ from p2pnet.hops.tensors import Array, pack_inline, unpack_inline
 from p2pnet.testing.nodes.pnode import SimulatedPNode
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import common_pb2, control_pb2
-from p2pnet.vnode.layers.components import init_seed
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

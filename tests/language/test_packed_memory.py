@@ -36,8 +36,8 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.platforms.system import share_heap, trim_heap
 from p2pnet.vnode.executor import keep_memory
 from p2pnet.vnode.hosting.loading import loading_order
-from p2pnet.vnode.quantization import can_quantize, quantize
-from p2pnet.vnode.state import encode_state
+from p2pnet.compute.quantization import can_quantize, quantize
+from p2pnet.compute.state import encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 def status(name):

@@ -16,11 +16,11 @@ from model_families import ENCODERS, LLAMA, MODELS, TOKENS, saved
 from safetensors.torch import load_file, save_file
 from tuned_models import Tuned
 
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.errors import SpecError
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.language.adapters import AdapterFile
 from p2pnet.language.checkpoints import lora_config
-from p2pnet.vnode.state import PARAM, encode_state
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 LAYER = "base_model.model.model.layers.0.self_attn.q_proj"

@@ -18,9 +18,9 @@ from small_network import small_graph
 
 from p2pnet import AsyncClient
 from p2pnet.client import submission
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.errors import UsageError
 from p2pnet.language.import_export import has_states
-from p2pnet.vnode.state import PARAM, encode_state
 
 
 @pytest.mark.runs_on("virtual asyncio")

@@ -12,6 +12,8 @@ from model_families import MODELS, saved
 from random_states import random_state
 
 from p2pnet.base.keys import sha256
+from p2pnet.compute.weights.disk_state import CheckedFile, DiskState
+from p2pnet.compute.weights.layer_window import LayerWindow
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
@@ -19,8 +21,6 @@ from p2pnet.graph.round_needs import least_memory_bytes
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.streaming import streamed_vnodes
 from p2pnet.language.models.families import design
-from p2pnet.vnode.streaming.disk_state import CheckedFile, DiskState
-from p2pnet.vnode.streaming.layer_window import LayerWindow
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

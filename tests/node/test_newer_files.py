@@ -16,6 +16,7 @@ from p2pnet.base import keys
 from p2pnet.base.datadir import SEALED, read_whole, write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import seal
+from p2pnet.compute.state import decode_state
 from p2pnet.dht import snapshot
 from p2pnet.dht.request_handler import LocalState
 from p2pnet.errors import LocalError, NewerError, P2PNetError, ResourceError
@@ -28,7 +29,6 @@ from p2pnet.records.validators import open_record
 from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 from p2pnet.vnode.hosting.claims import unseal_position
-from p2pnet.vnode.state import decode_state
 
 KEY = KeyPair.from_seed(bytes([7]) * 32)
 NETWORK = "ab" * 16

@@ -19,6 +19,7 @@ from tiny_language import CONTEXT, language_graph
 from virtual_time import InlineCompute
 
 from p2pnet.client.log_reading import history_of
+from p2pnet.compute.state import encode_state, view_state
 from p2pnet.data.packing import pack, trained_tokens, with_shared_prefixes
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.errors import MalformedError
@@ -38,7 +39,6 @@ from p2pnet.rounds.planning.job_view import JobView
 from p2pnet.rounds.planning.round_sizes import Conditions, Workload, choose
 from p2pnet.rounds.planning.sample_shares import divide_by_tokens
 from p2pnet.training.audit import audit
-from p2pnet.vnode.state import encode_state, view_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 __all__ = ["committed"]

@@ -17,6 +17,8 @@ import torch
 from small_network import batch, small_graph
 
 from p2pnet.base.keys import sha256
+from p2pnet.compute.optimizers import COUPLED_STEP_MAX, Optimizer
+from p2pnet.compute.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.errors import CancelledByUs, MalformedError
 from p2pnet.graph.round_needs import sent_delta_bytes
 from p2pnet.graph.settings import TARGET
@@ -36,9 +38,7 @@ from p2pnet.rounds.algorithm.outer_step import (
 )
 from p2pnet.rounds.algorithm.update_weights import pseudo_gradient_weights
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
-from p2pnet.vnode.training.optimizers import COUPLED_STEP_MAX, Optimizer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 GRAPH = small_graph(rounds={"steps": 3}, cut_every=3)

@@ -29,6 +29,7 @@ from round_jobs import ROUNDS, assert_job_succeeds
 from round_jobs import data as classes
 from virtual_time import InlineCompute
 
+from p2pnet.compute.state import decode_state, encode_state
 from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.log.jobs import FAILED
@@ -47,7 +48,6 @@ from p2pnet.rounds.timings import POLL_LEASE_S
 from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.training.audit import audit
 from p2pnet.v1 import pnode_pb2
-from p2pnet.vnode.state import decode_state, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -25,6 +25,7 @@ from packed_rounds import committed as committed
 from rounding_emulation import emulate_rounding
 from tiny_language import CONTEXT, SPEC, language_graph
 
+from p2pnet.compute.state import decode_state
 from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
 from p2pnet.graph.memory import host_bytes
@@ -39,7 +40,6 @@ from p2pnet.rounds.orchestrator import round_commits
 from p2pnet.storage.blob_server import BlobServer
 from p2pnet.training import job_feeder
 from p2pnet.v1 import pnode_pb2
-from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

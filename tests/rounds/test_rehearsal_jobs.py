@@ -18,6 +18,7 @@ from rounding_emulation import emulate_rounding
 from virtual_time import InlineCompute
 
 from p2pnet import AsyncNetwork
+from p2pnet.compute.token_weights import GradientRecorder
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import Adaptation
@@ -33,7 +34,6 @@ from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat
 from p2pnet.training.quality.job_examples import examples_in
 from p2pnet.training.runs import ResumeFile
-from p2pnet.vnode.token_weights import GradientRecorder
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 

@@ -14,11 +14,11 @@ from small_network import small_graph
 
 from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo
+from p2pnet.compute.state import encode_state
 from p2pnet.errors import UnreachableError
 from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.storage.transfers import BLOB_BYTES_MAX
 from p2pnet.v1 import common_pb2, data_pb2
-from p2pnet.vnode.state import encode_state
 from p2pnet.vnode.training.component_factory import make_component
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -19,6 +19,7 @@ from p2pnet.client import submission
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.networks import NetworkInfo
+from p2pnet.compute.state import PARAM, encode_state, model_digest
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.log.frozen import states_digest
@@ -30,7 +31,6 @@ from p2pnet.records.proposals import open_list_or_proposal, ranks_by_key
 from p2pnet.records.record import SERVICE, OwnRecords
 from p2pnet.records.service import REVOKED, make_payload, sign
 from p2pnet.v1.records_pb2 import Pin, Release, SignedService
-from p2pnet.vnode.state import PARAM, encode_state, model_digest
 
 OWNER = keypair_of("owner")
 X = np.ones((1, 2), np.float32)

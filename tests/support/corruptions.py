@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.compute.state import to_array, to_tensor
 from p2pnet.demo.faulty_hosts import HELD, OUTPUTS, RETURNED, Fault, FaultyRunner
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.state import to_array, to_tensor
 
 STATE = "state"
 Corrupt = Callable[[Array, Array], Array]  # (correct value, the previous step's value)

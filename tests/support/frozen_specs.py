@@ -16,11 +16,11 @@ from torch import nn
 
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
+from p2pnet.compute.state import model_digest
 from p2pnet.from_torch.models import spec_of, states_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
-from p2pnet.vnode.state import model_digest
 
 STEPS = 7
 ADAM = {"type": "Adam", "lr": 0.01}

@@ -14,13 +14,13 @@ from tiny_language import CONTEXT, TOKENS, language_graph
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.state import decode_state, model_digest, weights_of
 from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.manifest import Terms
 from p2pnet.training.feeder.feeder_shell import TrainingRun
-from p2pnet.vnode.state import decode_state, model_digest, weights_of
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 SAMPLES = 3, 1, 30, 2, 7, 4  # by step; 30 make more packs than a host queues

@@ -15,6 +15,7 @@ from memory_wire import keypair_of
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.state import model_digest
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
@@ -23,7 +24,6 @@ from p2pnet.records.manifest import Terms
 from p2pnet.training.feeder.feeder_events import StepResult
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import orchestrator_pb2
-from p2pnet.vnode.state import model_digest
 
 SEED = 5
 SNAPSHOT_EVERY = 3
@@ -169,7 +169,7 @@ def _modules(weights: dict[str, Array] | None = None) -> Any:
     import torch
     from torch import nn
 
-    from p2pnet.vnode.layers.components import init_seed
+    from p2pnet.compute.components import init_seed
 
     model = nn.ModuleDict()
     for node in SMALL["nodes"]:

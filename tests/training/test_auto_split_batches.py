@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from split_specs import tagger
 
+from p2pnet.compute.state import decode_state
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
@@ -15,7 +16,6 @@ from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.training.batches import validate_batch
 from p2pnet.training.jobs import steps_in_epoch
-from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import combined
 

@@ -13,6 +13,7 @@ from model_families import MODELS, saved
 from scripted_model import config, tokenizer_files
 from tuned_models import batch
 
+from p2pnet.compute.state import decode_state, weights_of
 from p2pnet.data.packing import pack
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -23,7 +24,6 @@ from p2pnet.language.models.families import design, with_trainable_nodes
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.training.data import language_samples
 from p2pnet.training.data.training_data import TrainingData
-from p2pnet.vnode.state import decode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 SGD = {"type": "SGD", "lr": 0.1}

@@ -11,10 +11,10 @@ import torch
 from frozen_specs import check_training, graph_of, spec
 from torch import nn
 
+from p2pnet.compute.quantization import dequantize, quantize
+from p2pnet.compute.state import decode_state, encode_state, weights_of
 from p2pnet.from_torch.models import states_of
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.quantization import dequantize, quantize
-from p2pnet.vnode.state import decode_state, encode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 

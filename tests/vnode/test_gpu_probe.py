@@ -11,8 +11,8 @@ import pytest
 import torch
 from other_device import DEVICE, other_device
 
+from p2pnet.compute import devices
 from p2pnet.vnode import gpu_probe
-from p2pnet.vnode.layers import devices
 
 
 def accelerator(monkeypatch: pytest.MonkeyPatch, kind: str, count: int) -> None:

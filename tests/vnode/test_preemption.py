@@ -12,11 +12,8 @@ import pytest
 from packed_network import batch
 from tiny_language import CONTEXT, language_graph
 
-from p2pnet.data.packing import pack
-from p2pnet.vnode import executor
-from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.parallel import in_parallel
-from p2pnet.vnode.preemption import (
+from p2pnet.compute.parallel import in_parallel
+from p2pnet.compute.preemption import (
     PAUSE,
     TURN_MAX_S,
     URGENT_BURST_S,
@@ -25,6 +22,9 @@ from p2pnet.vnode.preemption import (
     preemption_point,
     urgent,
 )
+from p2pnet.data.packing import pack
+from p2pnet.vnode import executor
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 pytestmark = pytest.mark.runs_on("asyncio")

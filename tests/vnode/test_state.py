@@ -10,8 +10,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from p2pnet.errors import MalformedError
-from p2pnet.vnode.state import (
+from p2pnet.compute.state import (
     Expected,
     check_state,
     decode_state,
@@ -20,6 +19,7 @@ from p2pnet.vnode.state import (
     model_digest,
     weights_of,
 )
+from p2pnet.errors import MalformedError
 
 
 def some_state() -> dict[str, np.ndarray]:

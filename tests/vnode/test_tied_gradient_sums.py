@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from p2pnet.vnode.state import HeldGradients
+from p2pnet.compute.state import HeldGradients
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

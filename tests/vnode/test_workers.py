@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pnet.compute.parallel import in_parallel
 from p2pnet.errors import CancelledByUs
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.parallel import in_parallel
 
 pytestmark = pytest.mark.runs_on("asyncio")
 

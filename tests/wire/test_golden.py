@@ -22,6 +22,8 @@ from small_network import small_graph
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
+from p2pnet.compute.components import init_seed
+from p2pnet.compute.state import encode_state, model_digest
 from p2pnet.data.datasets import sample_order
 from p2pnet.dht import snapshot
 from p2pnet.dht import wire as kad
@@ -40,8 +42,6 @@ from p2pnet.records.record import ALLOCATION, make_record, serialise_set
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2, session_pb2, vnode_pb2
 from p2pnet.vnode.hosting.claims import LogPosition, follow, unseal_position
-from p2pnet.vnode.layers.components import init_seed
-from p2pnet.vnode.state import encode_state, model_digest
 
 GOLDEN = Path(__file__).parent / "golden.json"
 OWNER, HOST, CLAIMANT = (KeyPair.from_seed(bytes([n]) * 32) for n in (1, 2, 3))

@@ -17,6 +17,8 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.client.exported_files import GGUF, SIGNATURE_FILE
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.client.session import Session
+from p2pnet.compute.quantization import BFLOAT16
+from p2pnet.compute.state import hash_weights
 from p2pnet.data.splits import CARD
 from p2pnet.errors import UsageError, file_errors
 from p2pnet.language.checkpoints.gguf_header import read_header
@@ -31,8 +33,6 @@ from p2pnet.language.export.gguf_writer import FILE_TYPES
 from p2pnet.language.export.provenance import Provenance
 from p2pnet.language.import_export import files_of
 from p2pnet.language.models.config_json import CONFIG, parse_object
-from p2pnet.vnode.quantization import BFLOAT16
-from p2pnet.vnode.state import hash_weights
 
 _UNSHARDED = "model.safetensors"
 # Publishers edit the model card, and the Hugging Face Hub and `hf download` add the other files.

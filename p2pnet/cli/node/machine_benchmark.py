@@ -23,6 +23,10 @@ import trio
 from p2pnet import __version__
 from p2pnet.base import clock
 from p2pnet.base.units import CPU, Device
+from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.quantization import KINDS
+from p2pnet.compute.state import PARAM, decode_state
+from p2pnet.compute.weights.quantized_kernels import has_kernels
 from p2pnet.data.packing import pack
 from p2pnet.errors import P2PNetError, ResourceError
 from p2pnet.graph.compiled import CompiledGraph
@@ -36,10 +40,6 @@ from p2pnet.rounds.algorithm import outer_step
 from p2pnet.rounds.algorithm.assignments import Assignment
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
-from p2pnet.vnode.language_layers.quantized_kernels import has_kernels
-from p2pnet.vnode.quantization import KINDS
-from p2pnet.vnode.state import PARAM, decode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

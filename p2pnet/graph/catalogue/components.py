@@ -322,7 +322,7 @@ COMPONENTS: dict[str, Component] = {
     ),
     "RotaryAttention": Component(
         # causal unless `ahead`; `rope` and `rope_scaling`: see
-        # `p2pnet.vnode.language_layers.attention.frequencies`
+        # `p2pnet.compute.layers.rotary_attention.frequencies`
         keys=(
             integer("embed_dim"),
             integer("num_heads"),

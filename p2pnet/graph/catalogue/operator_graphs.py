@@ -14,7 +14,7 @@ An argument is a number, a text, a boolean, null, a list of arguments, or one of
     {"training": A, "eval": B}    either argument, by the mode
 
 A program declares its shapes and costs, so that an orchestrator needs no torch. Hosts verify them
-before they compute (`p2pnet.vnode.layers.operator_costs`).
+before they compute (`p2pnet.compute.layers.operator_costs`).
 """
 
 from __future__ import annotations

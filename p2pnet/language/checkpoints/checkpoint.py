@@ -26,7 +26,7 @@ class Checkpoint(Protocol):
     Attributes:
         files: its text files (configs, tokenizer), by name.
         config: its config.json.
-        weights: the format in `vnode.quantization` that best matches its weights, or "float32".
+        weights: the format in `compute.quantization` that best matches its weights, or "float32".
     """
 
     weights: str

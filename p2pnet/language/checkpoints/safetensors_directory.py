@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.compute.quantization import BFLOAT16, dequantize, quantize
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints import dequantization, model_files
@@ -19,7 +20,6 @@ from p2pnet.language.checkpoints.dequantization import FP8_SCALES, MXFP4_PARTS
 from p2pnet.language.checkpoints.row_blocks import convert_rows
 from p2pnet.language.models.architecture import Source
 from p2pnet.language.models.config_json import CONFIG, ENCODERS, parse_object
-from p2pnet.vnode.quantization import BFLOAT16, dequantize, quantize
 
 logger = logging.getLogger(__name__)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pnet.client.exported_files import GGUF, Exported
+from p2pnet.compute.quantization import INT4, INT8
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.language.export.directory import DirectoryWriter
@@ -20,7 +21,6 @@ from p2pnet.language.export.provenance import Provenance
 from p2pnet.language.export.staging import staged
 from p2pnet.language.export.tensor_layout import Tensor
 from p2pnet.language.export.weight_stream import WeightStream
-from p2pnet.vnode.quantization import INT4, INT8
 
 
 class CheckpointWriter(Protocol):

@@ -10,6 +10,8 @@ from pathlib import Path
 import numpy as np
 
 from p2pnet.base.safetensors_header import encode_header, parse_header
+from p2pnet.compute.quantization import BFLOAT16
+from p2pnet.compute.stored_weights import FLOAT32
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -24,8 +26,6 @@ from p2pnet.language.export.text_files import TOKENIZER, exported_config, with_e
 from p2pnet.language.models.config_json import CONFIG, parse_object
 from p2pnet.language.models.families import design
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
-from p2pnet.vnode.quantization import BFLOAT16
-from p2pnet.vnode.stored_weights import FLOAT32
 
 SHARD_BYTES_MAX = 4 << 30
 INDEX = "model.safetensors.index.json"

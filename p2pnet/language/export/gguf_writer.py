@@ -11,6 +11,8 @@ import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Type
 
+from p2pnet.compute.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES, split
+from p2pnet.compute.stored_weights import FLOAT32
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.gguf_names import CONVOLUTIONS, reordered, source_of
@@ -22,8 +24,6 @@ from p2pnet.language.export.tensor_layout import Tensor, tensors_of
 from p2pnet.language.models.architecture import Design
 from p2pnet.language.models.config_json import CONFIG, parse_object
 from p2pnet.language.models.families import design
-from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES, split
-from p2pnet.vnode.stored_weights import FLOAT32
 
 # Q4_1 is our int4 in another byte order, so such weights are not requantized.
 TYPES = {FLOAT32: Type.F32, BFLOAT16: Type.BF16, INT8: Type.Q8_0, INT4: Type.Q4_1}

@@ -19,6 +19,9 @@ from typing import Self
 import numpy as np
 
 from p2pnet.base.keys import parse_message
+from p2pnet.compute.quantization import BFLOAT16, INT4, INT8, can_quantize, quantize
+from p2pnet.compute.state import BUFFER, PARAM, encode_state, view_state
+from p2pnet.compute.stored_weights import FLOAT32, StoredWeight, stored_weights
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
@@ -28,9 +31,6 @@ from p2pnet.graph.compiler import JSON_BYTES_MAX, from_json, packed_as
 from p2pnet.graph.settings import WEIGHTS
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.stored_pb2 import MergePatch
-from p2pnet.vnode.quantization import BFLOAT16, INT4, INT8, can_quantize, quantize
-from p2pnet.vnode.state import BUFFER, PARAM, encode_state, view_state
-from p2pnet.vnode.stored_weights import FLOAT32, StoredWeight, stored_weights
 
 _FACTOR_BITS = 21  # a sum of 1,024 products of two such numbers is exact in float64
 _parse_graph = lru_cache(maxsize=8)(from_json)  # slow, and the same for all patches of a release
@@ -80,7 +80,7 @@ class MergedWeight:
         return values if self.update is None else self.update.added_to(values, rows)
 
     def quantized(self, kind: str, rows: slice) -> dict[str, Array]:
-        """Some rows in a format of `vnode.quantization`, by suffix."""
+        """Some rows in a format of `compute.quantization`, by suffix."""
         if self.update is None and kind == self.base.kind:
             return self.base.parts_of(rows)
         # bfloat16 numbers may also be stored as float32.

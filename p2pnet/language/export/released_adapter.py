@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.release_checks import check_one_step
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.state import decode_state, encode_state, model_digest, weights_of
 from p2pnet.errors import ForgedError, NotFoundError
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.graph.catalogue.shapes import as_int
@@ -32,7 +33,6 @@ from p2pnet.language.export.frozen_network import Merge
 from p2pnet.language.import_export import download_bytes, files_of, prepare_bytes
 from p2pnet.language.models.config_json import CONFIG, parse_object
 from p2pnet.log.frozen import States
-from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 
 LORA_BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
 _KEY_LABEL = b"p2pnet released adapter 1\0"  # the state's plain SHA-256 is public

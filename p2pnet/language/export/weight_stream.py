@@ -10,9 +10,14 @@ from typing import Self
 
 from p2pnet.client.release_checks import check_one_step
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.state import view_state
+from p2pnet.compute.stored_weights import (
+    StoredWeight,
+    hash_states,
+    in_order_of_names,
+    stored_weights,
+)
 from p2pnet.log.frozen import States
-from p2pnet.vnode.state import view_state
-from p2pnet.vnode.stored_weights import StoredWeight, hash_states, in_order_of_names, stored_weights
 
 
 class WeightStream:

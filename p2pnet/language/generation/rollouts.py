@@ -29,9 +29,9 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import LOSSY, Array
 
 if TYPE_CHECKING:
+    from p2pnet.compute.layers.kv_cache import KVCache
     from p2pnet.vnode.decoding.decoder import Decoder
     from p2pnet.vnode.inference.runner import InferenceRunner
-    from p2pnet.vnode.language_layers.kv_cache import KVCache
 
 _REPLIES_MAX = 32  # in progress; larger batches are no faster
 _CHUNK_TOKENS = 256  # of a prefill
@@ -80,7 +80,7 @@ def _is_deterministic(node: Node) -> bool:
 
 def why_not_here(runner: InferenceRunner) -> str:
     """Why this machine, with a runner's frozen VNodes, would sample other tokens; "" if not."""
-    from p2pnet.vnode.language_layers.quantized_kernels import has_kernels
+    from p2pnet.compute.weights.quantized_kernels import has_kernels
 
     graph = runner.graph
     if runner.device != CPU:
@@ -89,7 +89,7 @@ def why_not_here(runner: InferenceRunner) -> str:
         return "this node cannot run code that llvmlite compiles: install it, or allow that"
     if not all(runner.component(v).kernels for v in graph.vnodes() if graph.is_frozen(v)):
         return "this node has no memory left for its compiled kernels: raise --memory"
-    from p2pnet.vnode.kernels.codegen import this_cpu
+    from p2pnet.compute.backends.cpu.kernels.codegen import this_cpu
 
     return "this CPU has no FMA instructions: use a newer machine" if this_cpu().is_old else ""
 
@@ -136,7 +136,7 @@ def sample(logits: Array, temperature: float, draws: Sequence[float]) -> list[tu
     The tokens are the same on every CPU: `exp` is a kernel, and a cumulative sum has only one
     order. Temperature 0 gives the likeliest token.
     """
-    from p2pnet.vnode.kernels.elementwise import Elementwise, exp
+    from p2pnet.compute.backends.cpu.kernels.elementwise import Elementwise, exp
 
     if not np.float32(temperature):
         return [(int(logits.argmax()), 0.0)] * len(draws)
@@ -241,7 +241,7 @@ class _Batch:
         self._branches = [new for each in map(self._advance, branches, logits) for new in each]
 
     def _forward(self, tokens: Sequence[Sequence[int]], caches: Sequence[_Caches]) -> Array:
-        from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
+        from p2pnet.compute.layers.kv_cache import KVCacheBatch
 
         graph = self._graph
         inputs = dict.fromkeys(graph.consumers(*graph.inputs), np.array(tokens, np.int64))

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from p2pnet.compute.token_weights import TokenWeights
 from p2pnet.data.token_samples import Array
 from p2pnet.language.data.preferences import pairs_of
 from p2pnet.language.objectives.packs import Pack, pack_items
-from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.step_events import Metrics
 

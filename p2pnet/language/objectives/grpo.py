@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from p2pnet.compute.token_weights import TokenWeights
 from p2pnet.data.token_samples import Array
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -32,7 +33,6 @@ from p2pnet.language.objectives.rewards import parse_reward
 from p2pnet.language.text.tokenizer import Tokenizer
 from p2pnet.v1 import log_pb2
 from p2pnet.v1.pnode_pb2 import RolloutTotals
-from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.step_events import Metrics
 

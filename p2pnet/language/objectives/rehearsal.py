@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pnet.base.keys import sha256
+from p2pnet.compute.token_weights import GradientRecorder, TokenWeights
 from p2pnet.data.packing import pack_numbered, sample_lengths
 from p2pnet.data.token_samples import IGNORED, Array
 from p2pnet.hops.targets import trained_tokens
-from p2pnet.vnode.token_weights import GradientRecorder, TokenWeights
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.step_events import Metrics, combined
 

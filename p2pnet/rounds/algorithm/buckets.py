@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pnet.compute.state import PARAM
 from p2pnet.hops.tensors import (
     INT8_BLOCK,
     INT8_CODEC,
@@ -21,7 +22,6 @@ from p2pnet.hops.tensors import (
     quantize_int8,
     unpack,
 )
-from p2pnet.vnode.state import PARAM
 
 BUCKET_VALUES_MAX = 1 << 16  # fits a CPU's cache; a larger tensor has its own bucket
 _FLOAT32 = np.dtype("<f4")

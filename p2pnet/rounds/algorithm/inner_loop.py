@@ -19,6 +19,7 @@ import numpy as np
 from p2pnet.base import clock
 from p2pnet.base.driver import loop_time
 from p2pnet.base.units import CPU
+from p2pnet.compute.state import encode_state, view_state, without_optimizer
 from p2pnet.data.batching import batching_of
 from p2pnet.data.packing import pack_sharing
 from p2pnet.errors import MalformedError, RefusedError, UsageError
@@ -37,7 +38,6 @@ from p2pnet.rounds.algorithm.update_weights import targets_of
 from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
-from p2pnet.vnode.state import encode_state, view_state, without_optimizer
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -312,7 +312,7 @@ class InnerLoop:
 
 def _lacks_kernels(runner: StageRunner) -> bool:
     """Whether a CPU has to leave products to torch that other CPUs compute in kernels."""
-    from p2pnet.vnode.language_layers.quantized_kernels import has_kernels
+    from p2pnet.compute.weights.quantized_kernels import has_kernels
 
     if runner.device != CPU or not uses_kernels(runner.graph):
         return False

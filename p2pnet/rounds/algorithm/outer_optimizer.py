@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.compute.state import BUFFER, OPTIMIZER, PARAM, encode_state, view_state
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
 from p2pnet.graph.compiled import CompiledGraph
@@ -21,7 +22,6 @@ from p2pnet.graph.settings import MATRICES
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.rounds.algorithm.buckets import Bucket, TensorOf, buckets_of
-from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, encode_state, view_state
 from p2pnet.vnode.training.all_reduce import rounding_noise
 
 _ADAM_STEPS = f"{OPTIMIZER}step"

@@ -22,6 +22,16 @@ from typing import IO
 
 import numpy as np
 
+from p2pnet.compute.state import (
+    PARAM,
+    Expected,
+    StateFile,
+    check_state,
+    decode_state,
+    encode_state,
+    view_state,
+    without_optimizer,
+)
 from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
@@ -32,16 +42,6 @@ from p2pnet.log.jobs import TrainingTerms
 from p2pnet.rounds.algorithm import update_weights
 from p2pnet.rounds.algorithm.buckets import Bucket, TensorOf, buckets_of, is_parameter
 from p2pnet.rounds.algorithm.outer_optimizer import OuterOptimizer
-from p2pnet.vnode.state import (
-    PARAM,
-    Expected,
-    StateFile,
-    check_state,
-    decode_state,
-    encode_state,
-    view_state,
-    without_optimizer,
-)
 from p2pnet.vnode.training.all_reduce import rounding_noise
 
 GRAIN = 18  # int8 step size: a block has 17 distinct values, under 4 bits each when compressed

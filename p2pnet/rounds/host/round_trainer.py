@@ -11,6 +11,7 @@ from importlib import metadata
 
 from p2pnet.base import clock, keys, source_code
 from p2pnet.base.units import CPU
+from p2pnet.compute.weights.disk_state import DamagedStateError
 from p2pnet.data.job_packs import job_pack_tokens
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, UsageError
 from p2pnet.graph.streaming import streamed_vnodes
@@ -36,8 +37,7 @@ from p2pnet.vnode.hosting.device_choice import devices_with_room
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import load_vnode, loading_order, reserve_kernels
 from p2pnet.vnode.hosting.reservations import Reservations, Use
-from p2pnet.vnode.streaming.disk_state import DamagedStateError
-from p2pnet.vnode.streaming.loading import load_streamed
+from p2pnet.vnode.hosting.streamed_loading import load_streamed
 from p2pnet.vnode.training.objective import Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
 

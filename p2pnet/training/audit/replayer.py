@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pnet.client.log_reading import states_after
+from p2pnet.compute.state import decode_state
 from p2pnet.errors import NotFoundError, UnreachableError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.training.audit.audited_run import Audit, AuditedRun
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.state import decode_state
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,6 +21,8 @@ import numpy as np
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.units import CPU
+from p2pnet.compute.backends.cpu.kernels.threads import on_cores
+from p2pnet.compute.state import to_array, to_tensor
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.adapters import adapters_of
@@ -38,14 +40,12 @@ from p2pnet.vnode.inference.sampling import Sampler
 from p2pnet.vnode.inference.session_chunks import HostGeneration, Pack, SessionChunk, evicted
 from p2pnet.vnode.inference.sessions import Session
 from p2pnet.vnode.inference.top_logits import token_score
-from p2pnet.vnode.kernels.threads import on_cores
 from p2pnet.vnode.stage_plan import Operation
-from p2pnet.vnode.state import to_array, to_tensor
 
 if TYPE_CHECKING:
+    from p2pnet.compute.components import InferenceComponent
+    from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
     from p2pnet.vnode.decoding.kernel_layers import KernelForward
-    from p2pnet.vnode.language_layers.kv_cache import KVCache, KVCacheBatch
-    from p2pnet.vnode.layers.components import InferenceComponent
 
 _CAPTURED_TOKENS_MAX = 32  # in a longer chunk, the arithmetic outweighs the dispatch
 _GRAPHS_PER_STAGE = 16  # captured graphs; each batch size needs its own
@@ -107,7 +107,7 @@ class Decoder:
             self._compiled_step = step
 
     def _compile(self, vnode: str) -> None:
-        from p2pnet.vnode.language_layers.quantized_kernels import has_kernels
+        from p2pnet.compute.weights.quantized_kernels import has_kernels
 
         component = self._runner.component(vnode)
         if component.kernels and has_kernels():
@@ -136,7 +136,7 @@ class Decoder:
 
     def do_new_caches(self, nodes: Sequence[str]) -> dict[str, KVCache]:
         """Empty caches for the nodes that need one."""
-        from p2pnet.vnode.language_layers.cached_forward import new_cache
+        from p2pnet.compute.layers.cached_forward import new_cache
 
         caches = {node: new_cache(self._runner.component(self._graph.home(node))) for node in nodes}
         for cache in filter(None, caches.values()):
@@ -159,7 +159,7 @@ class Decoder:
             hidden: return the last hidden state instead of the network's output.
             has_time: whether generation on this host may continue for another token.
         """
-        from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
+        from p2pnet.compute.layers.kv_cache import KVCacheBatch
 
         sessions = [chunk.session.caches or self.do_new_caches(stage.nodes) for chunk in chunks]
         for chunk, caches in zip(chunks, sessions, strict=True):
@@ -190,7 +190,7 @@ class Decoder:
 
     def do_pack(self, stage: Stage, wanted: Sequence[str], pack: Pack) -> Result:
         """Like `do_continue`, for a pack. The network's output is the scores of its targets."""
-        from p2pnet.vnode.language_layers.packed_caches import PackedCaches
+        from p2pnet.compute.layers.packed_caches import PackedCaches
 
         session, counts = pack.session, [segment.tokens for segment in pack.segments]
         each = self._pack_caches(stage, pack)
@@ -227,7 +227,7 @@ class Decoder:
 
     def do_time_decode(self) -> float:
         """Measures the seconds in which the runner's stages decode a token."""
-        from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
+        from p2pnet.compute.layers.kv_cache import KVCacheBatch
 
         total_s = 0.0
         for stage in inference_stages_of(self._graph, self._runner.vnodes):
@@ -404,8 +404,8 @@ def _local_adapters(runner: NodeEvaluator) -> dict[str, str]:
 
 
 def _infer_cached(component: InferenceComponent, *inputs: Array, caches: KVCacheBatch) -> Array:
-    from p2pnet.vnode.language_layers.cached_forward import infer_cached
-    from p2pnet.vnode.layers.components import activation
+    from p2pnet.compute.components import activation
+    from p2pnet.compute.layers.cached_forward import infer_cached
 
     return activation(infer_cached(component, [*map(to_tensor, inputs)], caches))
 

@@ -18,8 +18,8 @@ import numpy as np
 from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
-    from p2pnet.vnode.kernels.launch import Plan
-    from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
+    from p2pnet.compute.backends.cpu.kernels.launch import Plan
+    from p2pnet.compute.layers.kv_cache import KVCacheBatch
 
 Call = Callable[..., Array]  # takes arrays, and `caches` if it has any
 Step = Callable[[], object]

@@ -14,26 +14,26 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnet.compute.backends.cpu.kernels.attention import CACHE_FIELDS, Attention, Heads
+from p2pnet.compute.backends.cpu.kernels.delta_rule import DeltaRule
+from p2pnet.compute.backends.cpu.kernels.elementwise import Elementwise, Gate, Norm, activation
+from p2pnet.compute.backends.cpu.kernels.launch import Operation, Plan, floats
+from p2pnet.compute.backends.cpu.kernels.lora import LoraProduct
+from p2pnet.compute.backends.cpu.kernels.matmul import PlainProduct
+from p2pnet.compute.layers.attention import MultiheadAttention
+from p2pnet.compute.layers.feedforward import Experts, GatedMLP, Router
+from p2pnet.compute.layers.fusion import Fusable
+from p2pnet.compute.layers.gated_delta_net import GatedDeltaNet
+from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
+from p2pnet.compute.layers.lora import Pair, Sizes, pairs
+from p2pnet.compute.layers.modules import Add, Embedding, SoftCap
+from p2pnet.compute.layers.rotary_attention import Rope, RotaryAttention, frequencies, positions
+from p2pnet.compute.layers.shared_kv import KVProjection, SharedKVAttention
+from p2pnet.compute.layers.short_conv import ShortConv
+from p2pnet.compute.weights.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.graph.catalogue.sequences import HEAD_SIZE_MAX
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.decoding.graph_capture import Call, Dispatch, run_eagerly
-from p2pnet.vnode.kernels.attention import CACHE_FIELDS, Attention, Heads
-from p2pnet.vnode.kernels.delta_rule import DeltaRule
-from p2pnet.vnode.kernels.elementwise import Elementwise, Gate, Norm, activation
-from p2pnet.vnode.kernels.launch import Operation, Plan, floats
-from p2pnet.vnode.kernels.lora import LoraProduct
-from p2pnet.vnode.kernels.matmul import PlainProduct
-from p2pnet.vnode.language_layers.attention import Rope, RotaryAttention, frequencies, positions
-from p2pnet.vnode.language_layers.feedforward import Experts, GatedMLP, Router
-from p2pnet.vnode.language_layers.fusion import Fusable
-from p2pnet.vnode.language_layers.gated_delta_net import GatedDeltaNet
-from p2pnet.vnode.language_layers.kv_cache import KVCache, KVCacheBatch
-from p2pnet.vnode.language_layers.quantized_kernels import KernelEmbedding, KernelLinear
-from p2pnet.vnode.language_layers.shared_kv import KVProjection, SharedKVAttention
-from p2pnet.vnode.language_layers.short_conv import ShortConv
-from p2pnet.vnode.layers.attention import MultiheadAttention
-from p2pnet.vnode.layers.lora import Pair, Sizes, pairs
-from p2pnet.vnode.layers.modules import Add, Embedding, SoftCap
 
 # Computes a component from its inputs and caches, or returns None to fall back to torch. Which
 # calls it makes depends only on the inputs' shapes and dtypes.

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pnet.base.core import keep_latest
+from p2pnet.compute.state import to_array, to_tensor
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array, through
 from p2pnet.vnode.stage_plan import Operation, StagePlanner
-from p2pnet.vnode.state import to_array, to_tensor
 
 if TYPE_CHECKING:
     from torch import Tensor

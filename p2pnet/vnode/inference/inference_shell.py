@@ -4,8 +4,8 @@
 to the next hosts. The network's output is kept until its caller collects it. A failure is sent to
 the output's host, which reports it to the caller.
 
-Replies that a user waits for preempt the node's other work (`p2pnet.vnode.preemption`). They have a
-scheduler of their own, or they would wait behind a background batch that waits for training.
+Replies that a user waits for preempt the node's other work (`p2pnet.compute.preemption`). They have
+a scheduler of their own, or they would wait behind a background batch that waits for training.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, cast
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
+from p2pnet.compute.preemption import urgent
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UsageError
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.graph.training_mode import whole_steps
@@ -60,7 +61,6 @@ from p2pnet.vnode.inference.sessions import (
     Sessions,
 )
 from p2pnet.vnode.inference.top_logits import TopLogits
-from p2pnet.vnode.preemption import urgent
 from p2pnet.vnode.router import HopFailed, HopRouter, TermEnded
 
 if TYPE_CHECKING:

@@ -105,7 +105,7 @@ async def check_digest(blobs: BlobService, net: HostedNetwork, states: States) -
 
     Clients compare that digest with the charter's.
     """
-    from p2pnet.vnode.stored_weights import hash_states, in_order_of_names  # needs numpy
+    from p2pnet.compute.stored_weights import hash_states, in_order_of_names  # needs numpy
 
     digest = hashlib.sha256()
     for vnodes in in_order_of_names(states):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from p2pnet.compute.state import to_array, to_tensor
 from p2pnet.errors import MalformedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -21,7 +22,6 @@ from p2pnet.vnode.inference.evaluator import (
     finite,
 )
 from p2pnet.vnode.stage_plan import Operation
-from p2pnet.vnode.state import to_array, to_tensor
 
 if TYPE_CHECKING:
     from p2pnet.graph.compiled import Subgraph

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.base.units import format_size
+from p2pnet.compute.preemption import urgent
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
 from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
 from p2pnet.hops.peers import Peers
@@ -34,7 +35,6 @@ from p2pnet.vnode.hosting.admission import Limits, Offer, validate_history
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.inference.release_download import check_digest, is_pinned_release
-from p2pnet.vnode.preemption import urgent
 
 if TYPE_CHECKING:
     from p2pnet.vnode.hosting.loading import LoadedVNodes

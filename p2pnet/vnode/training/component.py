@@ -21,6 +21,16 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from p2pnet.compute.components import ALONE, InferenceComponent
+from p2pnet.compute.devices import CPU_DEVICE, moved, seeded
+from p2pnet.compute.layers.buffers import Buffers
+from p2pnet.compute.layers.head_loss import head_loss
+from p2pnet.compute.layers.input_validation import dtype_and_shape
+from p2pnet.compute.layers.modules import LocalHead
+from p2pnet.compute.layers.packed import forward_packed, forward_tokens
+from p2pnet.compute.optimizers import Optimizer, clip_scale
+from p2pnet.compute.state import OPTIMIZER, Expected, check_state
+from p2pnet.compute.token_weights import TokenWeights
 from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, find_component
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, LOSSES
@@ -30,16 +40,6 @@ from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.settings import EVERYTHING
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
-from p2pnet.vnode.layers.buffers import Buffers
-from p2pnet.vnode.layers.components import ALONE, InferenceComponent
-from p2pnet.vnode.layers.devices import CPU_DEVICE, moved, seeded
-from p2pnet.vnode.layers.head_loss import head_loss
-from p2pnet.vnode.layers.input_validation import dtype_and_shape
-from p2pnet.vnode.layers.modules import LocalHead
-from p2pnet.vnode.layers.packed import forward_packed, forward_tokens
-from p2pnet.vnode.state import OPTIMIZER, Expected, check_state
-from p2pnet.vnode.token_weights import TokenWeights
-from p2pnet.vnode.training.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.training.step_events import Metrics
 
 
@@ -341,7 +341,7 @@ class Component(InferenceComponent):
         self._buffers.held = {}
 
     def state(self, *, copy: bool = True) -> dict[str, Array]:
-        """Parameters, buffers and optimizer state, named as in `p2pnet.vnode.state`.
+        """Parameters, buffers and optimizer state, named as in `p2pnet.compute.state`.
 
         Without `copy`, the next step may change the arrays.
         """

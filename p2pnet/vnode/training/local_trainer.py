@@ -11,6 +11,9 @@ import threading
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 
 from p2pnet.base.units import CPU
+from p2pnet.compute.parallel import in_parallel
+from p2pnet.compute.preemption import preemption_point
+from p2pnet.compute.token_weights import LogprobRecorder, TokenWeights
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -19,9 +22,6 @@ from p2pnet.graph.settings import OFF, TRAIN
 from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
-from p2pnet.vnode.parallel import in_parallel
-from p2pnet.vnode.preemption import preemption_point
-from p2pnet.vnode.token_weights import LogprobRecorder, TokenWeights
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.runner_options import RunnerOptions

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from p2pnet.compute.token_weights import TokenWeights
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.pnode_pb2 import RolloutTotals
-from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.step_events import Metrics
 
 if TYPE_CHECKING:

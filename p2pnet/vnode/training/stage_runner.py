@@ -18,6 +18,22 @@ from typing import TYPE_CHECKING, Self
 import numpy as np
 
 from p2pnet.base.units import CPU
+from p2pnet.compute.parallel import in_parallel, tiling
+from p2pnet.compute.preemption import preemption_point
+from p2pnet.compute.quantization import plain
+from p2pnet.compute.state import (
+    PARAM,
+    HeldGradients,
+    encode_state,
+    flat,
+    on_host,
+    to_array,
+    to_tensor,
+    view_state,
+    without_optimizer,
+)
+from p2pnet.compute.token_weights import TokenWeights
+from p2pnet.compute.weights.disk_state import DiskState
 from p2pnet.errors import CancelledByUs, LocalError, MalformedError, UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -30,23 +46,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.evaluator import as_received
 from p2pnet.vnode.inference.runner import InferenceRunner
-from p2pnet.vnode.parallel import in_parallel, tiling
-from p2pnet.vnode.preemption import preemption_point
-from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
-from p2pnet.vnode.state import (
-    PARAM,
-    HeldGradients,
-    encode_state,
-    flat,
-    on_host,
-    to_array,
-    to_tensor,
-    view_state,
-    without_optimizer,
-)
-from p2pnet.vnode.streaming.disk_state import DiskState
-from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.all_reduce import rounded
 from p2pnet.vnode.training.component_factory import make_component
 from p2pnet.vnode.training.recomputation import Recomputation
@@ -486,7 +486,7 @@ class StageRunner(InferenceRunner):
 
         The global norm for gradient clipping is computed from them.
         """
-        from p2pnet.vnode.training.optimizers import gradient_squares
+        from p2pnet.compute.optimizers import gradient_squares
 
         held = self._held.get(step, {})
         return [
@@ -607,7 +607,7 @@ class StageRunner(InferenceRunner):
         return held[vnode]
 
     def _draw(self, component: Component, op: Operation, step: int, micro_batch: int) -> int:
-        from p2pnet.vnode.layers.components import draw_seed
+        from p2pnet.compute.components import draw_seed
 
         if not component.draws:
             return 0

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from p2pnet.compute.state import HeldGradients, to_tensor
 from p2pnet.errors import MalformedError
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.evaluator import finite
-from p2pnet.vnode.state import HeldGradients, to_tensor
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -59,7 +59,7 @@ def check_outputs(stage: Stage, values: Mapping[str, Tensor], step: int) -> None
 
 def check_held_on_gpu(complete: Sequence[tuple[Component, HeldGradients]], step: int) -> None:
     """Like `check_held`, but reads only the norms, all at once, and keeps them for clipping."""
-    from p2pnet.vnode.training.optimizers import gradient_squares
+    from p2pnet.compute.optimizers import gradient_squares
 
     gradients = [each for owner, held in complete for each in held.total[: len(owner.params)]]
     squares = iter(gradient_squares(gradients))

@@ -17,6 +17,8 @@ from typing import Any, Protocol, TypeVar
 
 from p2pnet import wiring
 from p2pnet.base.driver import TaskSet
+from p2pnet.compute.preemption import urgent
+from p2pnet.compute.state import InputGradients
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
 from p2pnet.graph.data_parallel import Span
@@ -31,8 +33,6 @@ from p2pnet.v1 import pnode_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
-from p2pnet.vnode.preemption import urgent
-from p2pnet.vnode.state import InputGradients
 from p2pnet.vnode.training import step_events as m
 from p2pnet.vnode.training.all_reduce_shell import AllReduceShell
 from p2pnet.vnode.training.attestations import DigestRecorder

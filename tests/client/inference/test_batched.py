@@ -18,10 +18,10 @@ from p2pnet.client import submission
 from p2pnet.client.inference import batched as client
 from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.compute.components import init_seed
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.components import init_seed
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

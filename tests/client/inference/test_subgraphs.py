@@ -23,12 +23,12 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.compute.components import init_seed
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array, Buffer, encode, encode_all
 from p2pnet.training.subgraphs import SubgraphCalls
 from p2pnet.v1 import common_pb2, control_pb2, vnode_pb2
-from p2pnet.vnode.layers.components import init_seed
 from p2pnet.vnode.training.step_shell import STEP_END_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

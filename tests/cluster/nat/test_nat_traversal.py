@@ -24,9 +24,9 @@ from swarm import (
 )
 
 from p2pnet.bootstrap.link import parse_any_link
+from p2pnet.compute.state import model_digest
 from p2pnet.data.datasets import open_data, steps_of
 from p2pnet.demo.virtual_internet import Internet, missing_requirement
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
 

@@ -6,7 +6,7 @@ import pytest
 from digits import DIGITS, digits_batches, torch_reference
 from swarm import Swarm
 
-from p2pnet.vnode.state import model_digest
+from p2pnet.compute.state import model_digest
 
 FAULTY_FROM = 3
 STEPS = 7

@@ -19,9 +19,9 @@ from scripted_model import published
 from swarm import Figure, Swarm, until
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.compute.state import model_digest
 from p2pnet.data.datasets import open_data, steps_of
 from p2pnet.errors import P2PNetError
-from p2pnet.vnode.state import model_digest
 
 SNAPSHOT_EVERY = DIGITS["cut_every"]
 EPOCHS = 2

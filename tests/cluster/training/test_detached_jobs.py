@@ -11,9 +11,9 @@ import pytest
 from digits import BATCH, DIGITS, SEED, torch_reference
 from swarm import START_S, Figure, Swarm, until
 
+from p2pnet.compute.state import model_digest
 from p2pnet.data.datasets import open_data, steps_of
 from p2pnet.errors import P2PNetError
-from p2pnet.vnode.state import model_digest
 
 EPOCHS = 6
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)

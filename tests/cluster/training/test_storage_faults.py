@@ -14,9 +14,9 @@ from digits import DIGITS, digits_batches, torch_reference
 from swarm import LOOPBACK, Node, Swarm, preloaded_fork_server, until
 
 import p2pnet
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import RolledBackError, UsageError
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.state import model_digest
 
 SNAPSHOT_EVERY = 3
 STEPS = 12

@@ -10,7 +10,7 @@ from digits import BATCH, DIGITS, SEED, digits_batches, tiny_dataset
 from swarm import START_S, Figure, Swarm, until
 
 import p2pnet
-from p2pnet.vnode.state import model_digest
+from p2pnet.compute.state import model_digest
 
 STEPS_TO_MEASURE = 5
 MANY_STEPS = 20  # enough for the heap to stop growing

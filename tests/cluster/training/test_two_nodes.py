@@ -12,8 +12,8 @@ import pytest
 from digits import BATCH, DIGITS, SEED, torch_reference
 from swarm import Swarm
 
+from p2pnet.compute.state import model_digest
 from p2pnet.data.datasets import open_data, steps_of
-from p2pnet.vnode.state import model_digest
 
 EPOCHS = 3
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)

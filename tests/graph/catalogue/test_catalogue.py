@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pnet.compute.layers.modules import MODULES
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.config import fill
@@ -17,7 +18,6 @@ from p2pnet.graph.catalogue.functions import pack_constant
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, LOSSES, OPTIMIZERS
 from p2pnet.graph.catalogue.shapes import Shape, ShapeError
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.layers.modules import MODULES
 
 # type, config as written, sample shape
 CASES: list[tuple[str, dict[str, Any], Shape]] = [

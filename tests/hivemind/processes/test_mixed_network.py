@@ -17,9 +17,9 @@ from torch import nn
 from world import Gateway, Stock, World
 
 import p2pnet
+from p2pnet.compute.components import init_seed
 from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.components import init_seed
 
 WIDTH = 16
 STEPS = 20

@@ -19,6 +19,9 @@ from tokenizer_files import KINDS, WORDS, files
 from tokenizer_files import TEXT as LONG
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
+from p2pnet.compute import quantization
+from p2pnet.compute.quantization import plain
+from p2pnet.compute.state import decode_state
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.checkpoints.gguf_config import llama3_scaling
@@ -27,9 +30,6 @@ from p2pnet.language.checkpoints.gguf_tokens import tokenizer_files
 from p2pnet.language.import_export import States, network_of
 from p2pnet.language.models.architecture import Source
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
-from p2pnet.vnode import quantization
-from p2pnet.vnode.quantization import plain
-from p2pnet.vnode.state import decode_state
 
 ROPE = {"rope_type": "default", "rope_theta": 10_000.0}
 # Settings without a GGUF key have the values of the published models.

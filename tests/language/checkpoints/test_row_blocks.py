@@ -9,10 +9,10 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from p2pnet.compute.quantization import GROUP, KINDS, SCALES, quantize
 from p2pnet.language.checkpoints import row_blocks
 from p2pnet.language.checkpoints.safetensors_directory import Directory
 from p2pnet.language.models.architecture import Source
-from p2pnet.vnode.quantization import GROUP, KINDS, SCALES, quantize
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", "float64"])

@@ -21,6 +21,9 @@ from model_families import MODELS, TOKENS, outputs, runner, saved
 from scale import first
 from tuned_models import Tuned, tuned_at
 
+from p2pnet.compute.quantization import KINDS, dequantize, quantize
+from p2pnet.compute.state import PARAM, decode_state, encode_state, model_digest, weights_of
+from p2pnet.compute.stored_weights import StoredWeight
 from p2pnet.errors import ForgedError, ResourceError, UsageError
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.spec import load_spec
@@ -31,9 +34,6 @@ from p2pnet.language.export.checkpoint_writer import write_checkpoint
 from p2pnet.language.export.lora_merge import MergedWeight, merged_weights
 from p2pnet.language.export.tensor_layout import Tensor
 from p2pnet.language.import_export import States, network_of
-from p2pnet.vnode.quantization import KINDS, dequantize, quantize
-from p2pnet.vnode.state import PARAM, decode_state, encode_state, model_digest, weights_of
-from p2pnet.vnode.stored_weights import StoredWeight
 
 
 def write(tuned: Tuned, path: Path, weights: str = "") -> Any:

@@ -25,6 +25,7 @@ from p2pnet.client.inference.routing import (
     TransientError,
 )
 from p2pnet.client.networks import NetworkInfo
+from p2pnet.compute.preemption import IS_URGENT
 from p2pnet.data.corpora import decode, encode, sample_token
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.graph.memory import host_bytes
@@ -36,7 +37,6 @@ from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.decoding.decoder import Decoder
 from p2pnet.vnode.inference import batching, inference_shell
 from p2pnet.vnode.inference.sampling import Sampler, Sampling
-from p2pnet.vnode.preemption import IS_URGENT
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

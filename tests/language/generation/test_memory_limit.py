@@ -81,7 +81,7 @@ async def test_full_host_serves_without_kernels_and_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A host accepts whatever fits by an orchestrator's accounting, of any version."""
-    monkeypatch.setattr("p2pnet.vnode.language_layers.quantized_kernels.has_kernels", pytest.fail)
+    monkeypatch.setattr("p2pnet.compute.weights.quantized_kernels.has_kernels", pytest.fail)
     async with MemorySwarm(tmp_path, "") as swarm:
         writer = await hosting_the_model(swarm, 0)
         await asyncio.gather(

@@ -14,6 +14,9 @@ import torch
 from model_families import LLAMA, MODELS, outputs, saved
 from random_adapters import adapted_runner
 
+from p2pnet.compute.backends.cpu.kernels import codegen, matmul
+from p2pnet.compute.backends.cpu.kernels.codegen import Cpu
+from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.training_mode import Packed
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
@@ -28,9 +31,6 @@ from p2pnet.language.generation.rollouts import (
     why_not_here,
 )
 from p2pnet.language.import_export import network_of
-from p2pnet.vnode.kernels import codegen, matmul
-from p2pnet.vnode.kernels.codegen import Cpu
-from p2pnet.vnode.language_layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 CONFIG = LLAMA | {"model_type": "llama", "intermediate_size": 96, "num_hidden_layers": 2}

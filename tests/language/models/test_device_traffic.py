@@ -14,18 +14,18 @@ import pytest
 import torch
 from other_device import COUNTS, DEVICE, other_device
 
+from p2pnet.compute.layers import head_loss, projections
+from p2pnet.compute.layers import rotary_attention as attention
+from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.quantization import KINDS, dequantize, quantize
+from p2pnet.compute.weights.device_products import has_fused_product
+from p2pnet.compute.weights.quantized import QuantizedEmbedding
 from p2pnet.data.packing import pack
 from p2pnet.errors import MalformedError
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.language.checkpoints.random_weights import RandomWeights
 from p2pnet.language.import_export import States, network_of
-from p2pnet.vnode.language_layers import attention, projections
-from p2pnet.vnode.language_layers.device_products import has_fused_product
-from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
-from p2pnet.vnode.language_layers.quantized import QuantizedEmbedding
-from p2pnet.vnode.layers import head_loss
-from p2pnet.vnode.quantization import KINDS, dequantize, quantize
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -27,12 +27,12 @@ from model_families import (
 )
 from scale import first
 
+from p2pnet.compute.layers.kv_cache import KVCacheBatch
 from p2pnet.errors import SpecError
 from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.import_export import States, network_of
 from p2pnet.language.models.families import design
-from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
 
 
 @pytest.mark.parametrize("name", MODELS)

@@ -12,12 +12,12 @@ import pytest
 from model_families import MODELS, TOKENS, outputs, saved
 from other_device import DEVICE, OnDevice, other_device
 
+from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.quantization import KINDS, plain
+from p2pnet.compute.state import decode_state, encode_state
+from p2pnet.compute.weights import quantized
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.import_export import States, network_of
-from p2pnet.vnode.language_layers import quantized
-from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
-from p2pnet.vnode.quantization import KINDS, plain
-from p2pnet.vnode.state import decode_state, encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 

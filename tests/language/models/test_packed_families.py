@@ -13,7 +13,7 @@ from model_families import GEMMA4, LONGROPE, MODELS, saved
 from peft_comparison import LONG, SHORT, STEPS, AdapterPair, Difference, batch_of, full_training
 from scale import SCALE, first
 
-from p2pnet.vnode.language_layers.feedforward import Experts
+from p2pnet.compute.layers.feedforward import Experts
 
 pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out is set")
 

@@ -13,11 +13,11 @@ import torch
 from model_families import MINISTRAL_ROPE, MODELS, TOKENS, outputs, runner, saved
 from safetensors.torch import save_file
 
+from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.weights import quantized_kernels
 from p2pnet.errors import SpecError
 from p2pnet.graph.spec import load_spec
 from p2pnet.language.models.families import design
-from p2pnet.vnode.language_layers import quantized_kernels
-from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
 
 LFM2_350M = {
     "model_type": "lfm2", "hidden_size": 1024, "block_ff_dim": 6656, "num_hidden_layers": 16,

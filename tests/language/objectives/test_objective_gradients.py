@@ -19,6 +19,7 @@ from objective_jobs import write_model
 from peft_comparison import _LARGE_LR, AdapterPair, Difference, _weights
 from record_samples import assistant, user, written
 
+from p2pnet.compute.state import decode_state, encode_state
 from p2pnet.data.packing import sample_lengths
 from p2pnet.data.token_samples import write_samples
 from p2pnet.graph.compiled import Optimizer
@@ -33,7 +34,6 @@ from p2pnet.language.objectives.grpo import Group, Grpo
 from p2pnet.language.objectives.rehearsal import KL_WEIGHT, Rehearsal
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.v1 import log_pb2
-from p2pnet.vnode.state import decode_state, encode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.step_events import Metrics

@@ -11,6 +11,9 @@ from model_families import MODELS, saved
 from random_adapters import adapted_runner, random_state
 from tiny_language import language_graph
 
+from p2pnet.compute.layers.packed import forward_packed
+from p2pnet.compute.state import decode_state
+from p2pnet.compute.token_weights import TokenWeights
 from p2pnet.data.packing import pack, pack_sharing, trained_tokens
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
@@ -20,9 +23,6 @@ from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.data.preferences import Completion
 from p2pnet.language.objectives import packs
 from p2pnet.language.objectives.packs import inputs_and_targets, pack_items
-from p2pnet.vnode.layers.packed import forward_packed
-from p2pnet.vnode.state import decode_state
-from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 PROMPTS = [[5, 17, 80, 3, 9, 41, 41, 2], [5, 17, 80, 7], [5, 17, 80, 7, 11, 13], [60]]

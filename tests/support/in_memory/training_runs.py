@@ -9,8 +9,8 @@ from small_network import batch
 
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client.session import NetworkInfo
+from p2pnet.compute.state import model_digest
 from p2pnet.training.feeder.feeder_shell import TrainingRun
-from p2pnet.vnode.state import model_digest
 
 
 def fed(step: int) -> tuple[dict[str, Any], Any]:

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.vnode.kernels import codegen
-from p2pnet.vnode.kernels.codegen import Cpu
+from p2pnet.compute.backends.cpu.kernels import codegen
+from p2pnet.compute.backends.cpu.kernels.codegen import Cpu
 
 FMA = ("+avx", "+fma", "+f16c")
 CPUS = {

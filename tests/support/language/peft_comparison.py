@@ -16,6 +16,8 @@ import numpy as np
 import torch
 from exports import export
 
+from p2pnet.compute.quantization import plain
+from p2pnet.compute.state import PARAM, decode_state, encode_state, weights_of
 from p2pnet.data.packing import pack, sample_lengths, trained_tokens
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
@@ -25,8 +27,6 @@ from p2pnet.hops.tensors import Array
 from p2pnet.language.adapters import write_adapter
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.import_export import States, network_of
-from p2pnet.vnode.quantization import plain
-from p2pnet.vnode.state import PARAM, decode_state, encode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 Batch = tuple[Array, Array]

@@ -5,11 +5,11 @@ import math
 
 import numpy as np
 
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.graph.compiled import Node
 from p2pnet.language.checkpoints.checkpoint import Checkpoint
 from p2pnet.language.import_export import States, network_of
-from p2pnet.vnode.state import PARAM, encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 

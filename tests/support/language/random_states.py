@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from p2pnet.compute.quantization import can_quantize, quantize
+from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import packed_as
-from p2pnet.vnode.quantization import can_quantize, quantize
-from p2pnet.vnode.state import PARAM, encode_state
 
 
 def random_state(graph: CompiledGraph, node: Node) -> bytes:

@@ -72,7 +72,7 @@ def plain_logits(window: Array) -> Array:
     from torch import nn
     from torch.nn import functional
 
-    from p2pnet.vnode.layers.components import init_seed
+    from p2pnet.compute.components import init_seed
 
     def made(name: str, make: Any, *args: Any, **config: Any) -> Any:
         torch.manual_seed(init_seed(SPEC["seed"], name))

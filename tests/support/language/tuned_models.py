@@ -12,13 +12,13 @@ from tokenizer_files import KINDS as TOKENIZERS
 from tokenizer_files import files
 from tokenizer_files import files as tokenizer_files
 
+from p2pnet.compute.state import PARAM, decode_state, encode_state, weights_of
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.hops.tensors import Array
 from p2pnet.language.adapters import AdapterFile, write_adapter
 from p2pnet.language.checkpoints.checkpoint import Checkpoint, open_checkpoint
 from p2pnet.language.import_export import States, network_of
-from p2pnet.vnode.state import PARAM, decode_state, encode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -11,11 +11,11 @@ import torch
 from other_device import DEVICE, other_device
 from torch import Tensor, nn
 
+from p2pnet.compute.components import init_seed
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.functions import pack_constant
 from p2pnet.graph.catalogue.shapes import Shape
-from p2pnet.vnode.layers.components import init_seed
 from p2pnet.vnode.training.component import Component
 
 NUMBERS = np.arange(12, dtype=np.float32).reshape(2, 6)

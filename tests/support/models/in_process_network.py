@@ -8,13 +8,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnet.compute.components import draw_seed
+from p2pnet.compute.optimizers import gradient_squares
+from p2pnet.compute.state import decode_state, weights_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.settings import TARGET
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.components import draw_seed
-from p2pnet.vnode.state import decode_state, weights_of
 from p2pnet.vnode.training.component import Component
-from p2pnet.vnode.training.optimizers import gradient_squares
 
 
 class InProcessNetwork:

@@ -23,8 +23,8 @@ from torch.utils._mode_utils import no_dispatch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map
 
-from p2pnet.vnode.layers import components, devices
-from p2pnet.vnode.layers.frozen_weights import unfilled
+from p2pnet.compute import components, devices
+from p2pnet.compute.layers.frozen_weights import unfilled
 
 DEVICE = "meta"
 _DEVICE = torch.device(DEVICE)

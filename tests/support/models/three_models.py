@@ -16,11 +16,11 @@ import torch
 from models_zoo import EXAMPLES, SkipMLP, Transformer
 from torch import Tensor, nn
 
+from p2pnet.compute.components import draw_seed
 from p2pnet.from_torch.models import spec_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.components import draw_seed
 
 SEED = 7
 MODELS = ("mlp", "resnet", "transformer")

@@ -19,6 +19,7 @@ from training_runs import ahead, digest_of_run, fed
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import ownership, submission
 from p2pnet.client.session import NetworkInfo
+from p2pnet.compute.state import model_digest
 from p2pnet.errors import (
     LocalError,
     NotFoundError,
@@ -30,7 +31,6 @@ from p2pnet.records.manifest import Terms
 from p2pnet.training.feeder.feeder_shell import COPYING, TrainingRun
 from p2pnet.training.feeder.orchestrator_link import ORCHESTRATOR_GONE_S
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -9,12 +9,12 @@ import torch
 from model_families import MODELS, TOKENS, outputs, saved
 from random_adapters import adapted_runner, random_state
 
+from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.layers.lora import Adapter
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.generation.rollouts import why_not_deterministic
-from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
-from p2pnet.vnode.layers.lora import Adapter
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 

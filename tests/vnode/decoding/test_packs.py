@@ -12,13 +12,13 @@ from random_adapters import adapted_runner
 from tiny_language import language_graph
 
 from p2pnet.client.inference.packs import Packer, Query, Row
+from p2pnet.compute.layers.kv_cache import KVCacheBatch
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.stages import inference_stages_of
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.vnode.inference.session_chunks import Pack
 from p2pnet.vnode.inference.sessions import Session
 from p2pnet.vnode.inference.top_logits import PREDICTED, token_score
-from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
 
 pytestmark = pytest.mark.more
 

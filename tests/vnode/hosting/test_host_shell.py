@@ -30,6 +30,7 @@ from small_network import batch, plain, small_graph
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import ACCEPTANCE, sha256, verify
+from p2pnet.compute.state import decode_state, model_digest, weights_of
 from p2pnet.errors import RefusedError
 from p2pnet.graph.memory import vnode_bytes
 from p2pnet.graph.settings import BATCH_MAX
@@ -40,7 +41,6 @@ from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.vnode.hosting import claims, tenancy_shell
 from p2pnet.vnode.hosting.host_shell import READY_KEPT_S, READYING_MAX
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
-from p2pnet.vnode.state import decode_state, model_digest, weights_of
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

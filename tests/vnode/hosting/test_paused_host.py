@@ -11,8 +11,8 @@ from hosting import ORCHESTRATOR, ORDER, allocate, feed, network_of, place
 from memory_swarm import MemorySwarm
 from small_network import batch, plain, small_graph
 
+from p2pnet.compute.state import decode_state, model_digest, weights_of
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.state import decode_state, model_digest, weights_of
 
 pytestmark = pytest.mark.runs_on("virtual asyncio", limit_s=200)
 

@@ -18,6 +18,7 @@ from memory_swarm import MemorySwarm
 from small_network import SMALL, small_graph
 from unordered_compute import Unordered
 
+from p2pnet.compute.parallel import in_parallel
 from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
@@ -26,7 +27,6 @@ from p2pnet.graph.settings import TARGET
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
-from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -8,6 +8,8 @@ import pytest
 import torch
 from three_models import MODELS, batches, graph_of, one_thread, parts
 
+from p2pnet.compute.newton_schulz import orthogonalize
+from p2pnet.compute.optimizers import Optimizer
 from p2pnet.errors import SpecError
 from p2pnet.from_torch.torch_optimizer import read_optimizer
 from p2pnet.graph.compiled import CompiledGraph
@@ -17,8 +19,6 @@ from p2pnet.log.jobs import TrainingTerms
 from p2pnet.orchestrator.placement.cost_model import work_of
 from p2pnet.vnode.training.component_factory import make_component
 from p2pnet.vnode.training.local_trainer import LocalTrainer
-from p2pnet.vnode.training.newton_schulz import orthogonalize
-from p2pnet.vnode.training.optimizers import Optimizer
 
 
 def random(*shape: int, seed: int = 0) -> torch.Tensor:

@@ -15,14 +15,14 @@ import torch
 from shuffled import Run, Shuffled
 from torch import nn
 
+from p2pnet.compute.components import init_seed
+from p2pnet.compute.layers.modules import Add
+from p2pnet.compute.state import decode_state, model_digest, weights_of
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.settings import Draft, Settings, TensorSpec
 from p2pnet.hops.tensors import Array, decode, encode
-from p2pnet.vnode.layers.components import init_seed
-from p2pnet.vnode.layers.modules import Add
-from p2pnet.vnode.state import decode_state, model_digest, weights_of
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import (
     ApplyDone,

@@ -17,11 +17,11 @@ from small_network import batch
 
 from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
+from p2pnet.compute.state import model_digest
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from p2pnet.base import keys
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.tasks import for_each
+from p2pnet.compute.state import StateFile
 from p2pnet.errors import MalformedError, P2PNetError, RefusedError, UsageError
 from p2pnet.graph.round_needs import IN_MEMORY_MAX, in_memory_bytes
 from p2pnet.hops.refusals import BUSY, FAILED, clip
@@ -28,7 +29,6 @@ from p2pnet.rounds.host.worker_updates import HeldUpdates, WorkerUpdates
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, RoundStart
-from p2pnet.vnode.state import StateFile
 
 logger = logging.getLogger(__name__)
 

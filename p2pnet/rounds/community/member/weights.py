@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from itertools import pairwise
 
 from p2pnet.base.keys import sha256
+from p2pnet.compute.state import encode_state, view_state
 from p2pnet.errors import MalformedError, P2PNetError
 from p2pnet.hops.tensors import Array
 from p2pnet.rounds.algorithm import outer_step
@@ -19,7 +20,6 @@ from p2pnet.rounds.host.starting_point import StartingPoint
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
-from p2pnet.vnode.state import encode_state, view_state
 
 logger = logging.getLogger(__name__)
 

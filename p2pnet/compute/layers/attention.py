@@ -1,0 +1,133 @@
+"""Attention layers and position embeddings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from p2pnet.compute.layers.lora import Pair, adapted, add_lora, pairs
+from p2pnet.compute.tiles import linear
+
+
+class PositionalEmbedding(nn.Embedding):
+    """Adds the embedding of each token's position in the sequence."""
+
+    def __init__(self, num_embeddings: int, embedding_dim: int, kept_as: str) -> None:
+        super().__init__(num_embeddings, embedding_dim)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x + super().forward(torch.arange(x.shape[1], device=x.device))
+
+    def forward_packed(self, lengths: Sequence[int], x: Tensor) -> Tensor:
+        """The output for a pack, in which each sample's positions count from 0."""
+        return x + super().forward(torch.cat([torch.arange(n, device=x.device) for n in lengths]))
+
+
+class MultiheadAttention(nn.MultiheadAttention):
+    """torch's MultiheadAttention as self-attention, batch first, optionally causal."""
+
+    def __init__(self, causal: bool, need_weights: bool, **config: Any) -> None:
+        super().__init__(**config, batch_first=True)
+        self.causal, self.need_weights = causal, need_weights
+
+    def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:  # type: ignore[override]
+        return self._attend(x, adapter, None)
+
+    def forward_packed(
+        self, lengths: Sequence[int], x: Tensor, adapter: Tensor | None = None
+    ) -> Tensor:
+        """See `p2pnet.compute.layers.packed`. Packed networks are causal.
+
+        LoRA is not merged into the weights, whose gradient would then have to be computed.
+        """
+        into, out = self.lora_pairs(adapter)
+        joined = add_lora(linear(x, self.in_proj_weight, self.in_proj_bias), x, into)
+        dropout, found = self.dropout if self.training else 0.0, []
+        heads = joined.view(*x.shape[:2], 3, self.num_heads, -1)
+        for sample in torch.split(heads, list(lengths), 1):
+            query, key, value = (each.transpose(1, 2) for each in sample.unbind(2))
+            output = grouped_attention(query, key, value, is_causal=True, dropout=dropout)
+            found.append(output.transpose(1, 2))
+        layer: Callable[[Tensor], Tensor] = self.out_proj
+        if isinstance(layer, nn.Linear):  # not quantized
+            layer = partial(linear, weight=layer.weight, bias=layer.bias)
+        return adapted(layer, torch.cat(found, dim=1).flatten(2), out)
+
+    def lora_pairs(self, adapter: Tensor | None) -> list[Pair | None]:
+        """The LoRA matrices of the input and the output projection."""
+        width = self.embed_dim
+        return pairs(adapter, [(width, 3 * width), (width, width)])
+
+    def _attend(self, x: Tensor, adapter: Tensor | None, padding: Tensor | None) -> Tensor:
+        # Calls the function behind torch's class, as the class has an inexact inference fast path.
+        into, out = self.lora_pairs(adapter)
+        tokens_first = x.transpose(1, 0)
+        mask = x.new_ones(x.shape[1], x.shape[1], dtype=torch.bool).triu(1) if self.causal else None
+        output, _ = F.multi_head_attention_forward(
+            tokens_first, tokens_first, tokens_first, self.embed_dim, self.num_heads,
+            _merged(self.in_proj_weight, into), self.in_proj_bias, None, None, False, self.dropout,
+            _merged(self.out_proj.weight, out), self.out_proj.bias, training=self.training,
+            key_padding_mask=padding, need_weights=self.need_weights, attn_mask=mask,
+            is_causal=self.causal and not self.need_weights and padding is None,
+        )  # fmt: skip
+        return output.transpose(1, 0)
+
+
+class MaskedAttention(MultiheadAttention):
+    """MultiheadAttention with a mask per sample: 1 for a token, 0 for padding."""
+
+    def forward(self, x: Tensor, mask: Tensor) -> Tensor:  # type: ignore[override]
+        return self._attend(x, None, mask == 0)
+
+
+def _merged(weight: Tensor, pair: Pair | None) -> Tensor:
+    return weight if pair is None else weight + pair[1] @ pair[0]
+
+
+class ScaledDotProductAttention(nn.Module):
+    """Scaled dot-product attention on tensors of shape [samples, ..., tokens, values].
+
+    A `mask` is boolean (1: attend) or additive. A `scale` of 0 means torch's default.
+    """
+
+    def __init__(self, causal: bool, dropout: float, scale: float, mask: str) -> None:
+        super().__init__()
+        self.causal, self.dropout, self.scale, self.added = causal, dropout, scale, mask == "add"
+
+    def forward(
+        self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None = None
+    ) -> Tensor:
+        if mask is not None and not self.added:
+            mask = mask != 0
+        dropout = self.dropout if self.training else 0.0
+        return grouped_attention(
+            query, key, value, mask, is_causal=self.causal, scale=self.scale, dropout=dropout
+        )
+
+
+def grouped_attention(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: Tensor | None = None,
+    *,
+    is_causal: bool = False,
+    scale: float = 0.0,
+    dropout: float = 0.0,
+) -> Tensor:
+    """torch's SDPA with grouped-query attention (GQA). A `scale` of 0 means torch's default."""
+    grouped = query.ndim > 3 and query.shape[-3] != key.shape[-3]
+    if grouped and not query.is_cpu:
+        # In float32, CUDA supports `enable_gqa` only in the kernel that materializes all scores.
+        heads, grouped = query.shape[-3], False
+        key, value = (
+            tensor.repeat_interleave(heads // tensor.shape[-3], dim=-3) for tensor in (key, value)
+        )
+    return F.scaled_dot_product_attention(
+        query, key, value, mask, dropout, is_causal, scale=scale or None, enable_gqa=grouped
+    )

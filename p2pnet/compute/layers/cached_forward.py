@@ -1,0 +1,105 @@
+"""Runs a component on the next tokens of its sequences, given a cache of the earlier ones.
+
+This package's layers take the caches as an argument. For those of `p2pnet.compute.layers`, the
+incremental forward passes are here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from p2pnet.compute.components import InferenceComponent
+from p2pnet.compute.layers.attention import MultiheadAttention, ScaledDotProductAttention
+from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
+from p2pnet.compute.layers.lora import adapted
+from p2pnet.compute.layers.rotary_attention import positions
+
+
+def new_cache(component: InferenceComponent) -> KVCache | None:
+    """An empty cache; None if the component is stateless or also looks at later tokens."""
+    config = component.config
+    causal = config.get("causal", True) and not (config.get("bidirectional") or config.get("ahead"))
+    return KVCache() if causal and component.type in _FORWARDS else None
+
+
+def infer_cached(
+    component: InferenceComponent, inputs: Sequence[Tensor], caches: KVCacheBatch
+) -> Tensor:
+    """Like `component.infer`, for the tokens that follow those in `caches`; updates the caches."""
+    forward = partial(_FORWARDS[component.type], component.module, caches)
+    return component.infer(inputs, forward=forward, position=caches.tokens)
+
+
+def _pass_caches(module: nn.Module, caches: KVCacheBatch, *inputs: Tensor) -> Tensor:
+    output: Tensor = module(*inputs, caches=caches)
+    return output
+
+
+def _add_positions(module: nn.Embedding, caches: KVCacheBatch, x: Tensor) -> Tensor:
+    indices = positions(caches.begin, x.shape[1]).to(x.device)
+    caches.advance(x.shape[1])
+    return x + nn.Embedding.forward(module, indices)
+
+
+def _multihead_attention(
+    module: MultiheadAttention, caches: KVCacheBatch, x: Tensor, adapter: Tensor | None = None
+) -> Tensor:
+    into, out = module.lora_pairs(adapter)
+    heads = (*x.shape[:2], module.num_heads, module.head_dim)
+    project = partial(F.linear, weight=module.in_proj_weight, bias=module.in_proj_bias)
+    qkv = adapted(project, x, into).chunk(3, dim=-1)
+    query, key, value = (part.view(heads).transpose(1, 2) for part in qkv)
+    output = caches.attend(query, key, value).transpose(1, 2).reshape(x.shape)
+    return adapted(module.out_proj, output, out)
+
+
+def _dot_product_attention(
+    module: ScaledDotProductAttention, caches: KVCacheBatch, *inputs: Tensor
+) -> Tensor:
+    query, key, value, *mask = inputs
+    return module.forward(*inputs) if mask else caches.attend(query, key, value, scale=module.scale)
+
+
+def _recurrent(module: nn.LSTM | nn.GRU, caches: KVCacheBatch, x: Tensor) -> Tensor:
+    """Caches the state after every token, since a session can rewind to any position.
+
+    The hidden state is stored as the keys and the cell state as the values. A GRU stores its
+    hidden state as both.
+    """
+
+    def run(cache: KVCache, x: Tensor) -> Tensor:
+        outputs = []
+        for token in torch.split(x, 1, dim=1):
+            rows, layers = cache.last(), module.num_layers
+            before = rows and (_by_layer(rows[0], layers), _by_layer(rows[1], layers))
+            if isinstance(module, nn.LSTM):
+                output, state = nn.LSTM.forward(module, token, before)
+            else:
+                output, hidden = nn.GRU.forward(module, token, before and before[0])
+                state = hidden, hidden
+            cache.add(*(tensor.transpose(0, 1).flatten(1)[:, None] for tensor in state))
+            outputs.append(output)
+        return torch.cat(outputs, dim=1)
+
+    return caches.each(run, x)
+
+
+def _by_layer(row: Tensor, layers: int) -> Tensor:
+    """A cached state in torch's layout, [layers, samples, values]."""
+    return row.view(len(row), layers, -1).transpose(0, 1).contiguous()
+
+
+_FORWARDS: dict[str, Callable[..., Tensor]] = {
+    "PositionalEmbedding": _add_positions,
+    "MultiheadAttention": _multihead_attention,
+    "ScaledDotProductAttention": _dot_product_attention,
+    **dict.fromkeys(("LSTM", "GRU"), _recurrent),
+    **dict.fromkeys(
+        ("RotaryAttention", "SharedKVAttention", "GatedDeltaNet", "ShortConv"), _pass_caches
+    ),
+}

@@ -1,0 +1,73 @@
+"""LoRA for linear layers (Hu et al., "LoRA: Low-Rank Adaptation", ICLR 2022).
+
+A layer's weight W stays frozen, and two small matrices learn an update: W + B A. They form an
+`Adapter`, a separate VNode whose output is the matrices themselves, repeated for each sample. The
+adapted component, on the same host, takes them as a second input. So only the matrices are trained
+and stored, and the component needs no copy of its weights.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from p2pnet.compute.tiles import linear
+
+Pair = tuple[Tensor, Tensor]  # A and B
+Sizes = Sequence[tuple[int, int]]  # the input and output size of each layer
+
+
+class Adapter(nn.Module):
+    """The LoRA matrices for a component's linear layers, in their order."""
+
+    def __init__(self, rank: int, alpha: float, layers: Sequence[int]) -> None:
+        super().__init__()
+        down, up = layers[::2], layers[1::2]
+        self.lora_A = nn.ParameterList(nn.Parameter(Tensor(rank, size)) for size in down)
+        self.lora_B = nn.ParameterList(nn.Parameter(Tensor(size, rank)) for size in up)
+        self.scale = alpha / rank
+        for matrix in self.lora_A:
+            nn.init.kaiming_uniform_(matrix, a=math.sqrt(5))
+        for matrix in self.lora_B:  # so that the initial update is zero
+            nn.init.zeros_(matrix)
+
+    def forward(self, x: Tensor) -> Tensor:
+        parts = [matrix.flatten() for matrix in self.lora_A]
+        parts += [self.scale * matrix.flatten() for matrix in self.lora_B]
+        return torch.cat(parts).expand(len(x), -1)
+
+
+def pairs(adapter: Tensor | None, sizes: Sizes) -> list[Pair | None]:
+    """Splits an adapter's output into A and B for each of a component's layers."""
+    if adapter is None:
+        return [None] * len(sizes)
+    row = adapter[0]  # they are the same for all samples
+    rank = len(row) // sum(map(sum, sizes))
+    lengths = [rank * size for size, _ in sizes] + [rank * size for _, size in sizes]
+    parts = torch.split(row, lengths)
+    return [
+        (parts[place].view(rank, taken), parts[len(sizes) + place].view(given, rank))
+        for place, (taken, given) in enumerate(sizes)
+    ]
+
+
+def adapted(layer: Callable[[Tensor], Tensor], x: Tensor, pair: Pair | None) -> Tensor:
+    """Applies a linear layer with its LoRA update."""
+    return add_lora(layer(x), x, pair)
+
+
+def add_lora(output: Tensor, x: Tensor, pair: Pair | None) -> Tensor:
+    """Adds the low-rank update for input `x` to a linear layer's output."""
+    return output if pair is None else output + F.linear(F.linear(x, pair[0]), pair[1])
+
+
+class Linear(nn.Linear):
+    """torch's Linear, with an optional LoRA adapter."""
+
+    def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
+        (pair,) = pairs(adapter, [(self.in_features, self.out_features)])
+        return add_lora(linear(x, self.weight, self.bias), x, pair)

@@ -1,1 +1,0 @@
-"""Layers of language models in torch: attention with a KV cache, MoE, quantized weights."""
