@@ -29,6 +29,7 @@ RELEASES = (
     "df5ffb4c",  # 0.4.0
     "19eab5f0",  # 0.5.0
     VERSION_0_6,
+    "f9922cb2",  # 0.7.0
 )
 WITH_LANGUAGE_MODELS, WITH_COMMUNITIES = RELEASES[2:], RELEASES[3:]
 WORKING_TREE = "working tree"
