@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,8 +9,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.compute.batch import Batch
 from p2pnet.compute.layers.lora import Pair, adapted, add_lora, pairs
-from p2pnet.compute.tiles import linear
+from p2pnet.compute.layers.projections import Projection
 
 
 class PositionalEmbedding(nn.Embedding):
@@ -23,9 +23,9 @@ class PositionalEmbedding(nn.Embedding):
     def forward(self, x: Tensor) -> Tensor:
         return x + super().forward(torch.arange(x.shape[1], device=x.device))
 
-    def forward_packed(self, lengths: Sequence[int], x: Tensor) -> Tensor:
+    def forward_packed(self, batch: Batch, x: Tensor) -> Tensor:
         """The output for a pack, in which each sample's positions count from 0."""
-        return x + super().forward(torch.cat([torch.arange(n, device=x.device) for n in lengths]))
+        return x + super().forward(batch.positions)
 
 
 class MultiheadAttention(nn.MultiheadAttention):
@@ -38,24 +38,21 @@ class MultiheadAttention(nn.MultiheadAttention):
     def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:  # type: ignore[override]
         return self._attend(x, adapter, None)
 
-    def forward_packed(
-        self, lengths: Sequence[int], x: Tensor, adapter: Tensor | None = None
-    ) -> Tensor:
+    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         """See `p2pnet.compute.layers.packed`. Packed networks are causal.
 
         LoRA is not merged into the weights, whose gradient would then have to be computed.
         """
         into, out = self.lora_pairs(adapter)
-        joined = add_lora(linear(x, self.in_proj_weight, self.in_proj_bias), x, into)
+        first = Projection(self.in_proj_weight, self.in_proj_bias, None, 0, 3 * self.embed_dim)
+        joined = add_lora(batch.backend.linear(x, first), x, into)
         dropout, found = self.dropout if self.training else 0.0, []
         heads = joined.view(*x.shape[:2], 3, self.num_heads, -1)
-        for sample in torch.split(heads, list(lengths), 1):
+        for sample in torch.split(heads, batch.lengths, 1):
             query, key, value = (each.transpose(1, 2) for each in sample.unbind(2))
             output = grouped_attention(query, key, value, is_causal=True, dropout=dropout)
             found.append(output.transpose(1, 2))
-        layer: Callable[[Tensor], Tensor] = self.out_proj
-        if isinstance(layer, nn.Linear):  # not quantized
-            layer = partial(linear, weight=layer.weight, bias=layer.bias)
+        layer = partial(batch.backend.linear, layer=Projection.of(self.out_proj))
         return adapted(layer, torch.cat(found, dim=1).flatten(2), out)
 
     def lora_pairs(self, adapter: Tensor | None) -> list[Pair | None]:

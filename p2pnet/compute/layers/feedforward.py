@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.compute.backends.backend import Backend, Mlp
 from p2pnet.compute.layers.fusion import Fusable
+from p2pnet.compute.layers.gates import gated
 from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection, project
-from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
+from p2pnet.compute.layers.projections import Projection
 
 
 class GatedMLP(Fusable):
@@ -30,55 +31,22 @@ class GatedMLP(Fusable):
     def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         *into, for_down = pairs(adapter, self._sizes)
         gate, up = self.outputs(x, self._sizes[:-1], into)
-        return adapted(self.down_proj, _gated(self.activation, gate, up), for_down)
+        return adapted(self.down_proj, gated(self.activation, gate, up), for_down)
 
-    def forward_tokens(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
+    def forward_tokens(self, backend: Backend, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         """See `p2pnet.compute.layers.packed`. It saves half as much as `forward`."""
         if layers := self.fused_layers(x, self._sizes, self.down_proj, adapter):
             from p2pnet.compute.backends.cpu.fused_training import FusedMLP
 
             if FusedMLP.supports(self.activation):
                 return FusedMLP(layers, self.activation)(x, adapter)
+        return backend.gated_mlp(x.flatten(0, -2), self.mlp(adapter)).view_as(x)
+
+    def mlp(self, adapter: Tensor | None = None) -> Mlp:
+        """Its layers for a backend."""
         *into, for_down = pairs(adapter, self._sizes)
-        gate, up = project(x.flatten(0, -2), self.projections(self._sizes[:-1], into))
-        down = Projection.of(self.down_proj, for_down)
-        found: Tensor = _GatedDown.apply(self.activation, down, gate, up, *down.tensors)  # type: ignore[no-untyped-call]
-        return found.view_as(x)
-
-
-def _gated(activation: str, gate: Tensor, up: Tensor) -> Tensor:
-    if activation == "silu":
-        gate = F.silu(gate)
-    elif activation == "clamped":
-        gate = gate.clamp(max=GATE_LIMIT)
-        gate = gate * torch.sigmoid(GATE_STEEP * gate)
-        up = up.clamp(-GATE_LIMIT, GATE_LIMIT) + 1
-    else:
-        gate = F.gelu(gate, approximate="tanh" if activation == "gelu_tanh" else "none")
-    return gate * up
-
-
-class _GatedDown(torch.autograd.Function):
-    """The activation and the down projection. The backward pass recomputes the activation."""
-
-    @staticmethod
-    def forward(
-        ctx: Any, activation: str, down: Projection, gate: Tensor, up: Tensor, *_: Any
-    ) -> Tensor:
-        output, low = down.forward(_gated(activation, gate, up))
-        ctx.activation, ctx.down = activation, down
-        ctx.save_for_backward(gate, up, low)
-        return output
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        *saved, low = ctx.saved_tensors
-        inputs = [tensor.detach().requires_grad_() for tensor in saved]
-        with torch.enable_grad():
-            hidden = _gated(ctx.activation, *inputs)
-        for_hidden = torch.zeros_like(hidden)
-        found = ctx.down.backward(gradients[0].contiguous(), hidden, low, for_hidden)
-        return None, None, *torch.autograd.grad(hidden, inputs, for_hidden), *found
+        gate, up = self.projections(self._sizes[:-1], into)
+        return Mlp(gate, up, Projection.of(self.down_proj, for_down), self.activation)
 
 
 class Router(nn.Linear):
@@ -132,17 +100,13 @@ class Experts(nn.ModuleDict):
                 output = output.index_add(0, routed, expert(tokens[routed]) * share[routed, None])
         return output.view_as(x)
 
-    def forward_tokens(self, x: Tensor, shares: Tensor) -> Tensor:
+    def forward_tokens(self, backend: Backend, x: Tensor, shares: Tensor) -> Tensor:
         """The output for a pack. Tokens are gathered and summed once for all experts."""
         first = int(next(iter(self)))
         tokens, own = x.flatten(0, -2), shares.flatten(0, -2)[:, first : first + len(self)].T
         numbers, routed = own.nonzero().T
         counts = numbers.bincount(minlength=len(self)).tolist()
-        gathered = torch.split(tokens.index_select(0, routed), counts)
-        learns = any(param.requires_grad for param in self.parameters())
-        found = [
-            cast(GatedMLP, expert).forward_tokens(some) if len(some) or learns else some
-            for expert, some in zip(self.values(), gathered, strict=True)
-        ]
-        weighted = torch.cat(found) * own[numbers, routed, None]
+        mlps = [cast(GatedMLP, expert).mlp() for expert in self.values()]
+        outputs = backend.experts(tokens.index_select(0, routed), counts, mlps)
+        weighted = outputs * own[numbers, routed, None]
         return torch.zeros_like(tokens).index_add_(0, routed, weighted).view_as(x)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.compute.batch import Batch
 from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection, project
-from p2pnet.compute.layers.rms_norm import rms_norm
+from p2pnet.compute.layers.projections import Projection
 from p2pnet.graph.catalogue.sequences import DELTA_EPS, DELTA_TOKENS
 
 
@@ -77,17 +77,17 @@ class GatedDeltaNet(nn.Module):
         found = self.norm(found) * F.silu(gate.view_as(found))
         return adapted(self.out_proj, found.flatten(2), out)
 
-    def forward_packed(
-        self, lengths: Sequence[int], x: Tensor, adapter: Tensor | None = None
-    ) -> Tensor:
+    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         """The output for a pack, in which each sample begins with an empty state."""
         *into, out = pairs(adapter, self._sizes)
-        mixed, gate, beta, decay = project(x, list(map(Projection.of, self.into, into)))
+        mixed, gate, beta, decay = batch.backend.project(
+            x, list(map(Projection.of, self.into, into))
+        )
         given = (mixed, beta.sigmoid(), self._log_decay(decay))
-        samples = zip(*(torch.split(each, list(lengths), 1) for each in given), strict=True)
+        samples = zip(*(torch.split(each, batch.lengths, 1) for each in given), strict=True)
         found = torch.cat([chunk for sample in samples for chunk in self._chunks(*sample)], dim=1)
-        found = rms_norm(self.norm, found) * F.silu(gate.view_as(found))
-        return project(found.flatten(2), [Projection.of(self.out_proj, out)])[0]
+        found = batch.backend.rms_norm(self.norm, found) * F.silu(gate.view_as(found))
+        return batch.backend.project(found.flatten(2), [Projection.of(self.out_proj, out)])[0]
 
     def _log_decay(self, projected: Tensor) -> Tensor:
         """The logarithm of the state's decay factor at each token."""

@@ -19,6 +19,7 @@ from typing import Any, Protocol, cast
 import torch
 from torch import Tensor, nn
 
+from p2pnet.compute.backends.backend import TokenLosses
 from p2pnet.compute.preemption import preemption_point
 from p2pnet.compute.tiles import in_tiles, product, tiles
 from p2pnet.compute.token_weights import GradientRecorder, TokenWeights
@@ -64,6 +65,24 @@ class _TemperedHead:
         self.bias = None if head.bias is None else head.bias / temperature
 
 
+def head_of(module: nn.Module) -> Head:
+    """A Linear, an Embedding or a `Head` as an output layer."""
+    is_dense = isinstance(module, nn.Linear | nn.Embedding)
+    return _DenseHead(cast(nn.Linear, module)) if is_dense else cast(Head, module)
+
+
+def token_losses(module: nn.Module, x: Tensor, targets: Tensor, cap: float) -> TokenLosses:
+    """`Backend.head_loss` in float32."""
+    head = head_of(module)
+    if any(param.requires_grad for param in module.parameters()):
+        right, top, best, total, *gradients = _by_tokens(head, x, targets, cap)
+    else:
+        right, top, best, total, *gradients = _by_vocabulary(head, x, targets, cap, True)
+    logprobs = right - top - total.log()
+    scores = torch.stack([logprobs[:, 0], (best[:, 0] == targets).float()])
+    return TokenLosses(scores, gradients[0], gradients[1:])
+
+
 def head_loss(
     module: nn.Module,
     hidden: Tensor,
@@ -82,8 +101,7 @@ def head_loss(
     Raises:
         ValueError: the targets do not match the tokens or the vocabulary.
     """
-    is_dense = isinstance(module, nn.Linear | nn.Embedding)
-    head: Head = _DenseHead(cast(nn.Linear, module)) if is_dense else cast(Head, module)
+    head = head_of(module)
     if target.dtype != torch.int64 or target.shape != hidden.shape[:2] or len(target) != 1:
         raise ValueError("each token must have a target")
     trained = target != IGNORED

@@ -11,7 +11,7 @@ The exception is a short pack in an inner loop, which a kernel multiplies. See a
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -25,6 +25,7 @@ from p2pnet.compute.tiles import in_tiles, product, tiles
 from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
+    from p2pnet.compute.backends.backend import Backend
     from p2pnet.compute.backends.cpu.kernels.launch import Plan
 
 _BLOCK_VALUES = 1 << 21  # smaller blocks make the products slower
@@ -53,6 +54,10 @@ class FrozenMatrix(nn.Module):
         """
         raise NotImplementedError
 
+    def parts(self) -> Mapping[str, Tensor] | None:
+        """The weight's tensors by suffix, as in `compute.quantization`; None if it has none."""
+        return None
+
     def product_plan(
         self, total: Array, x: Array, rows: slice, columns: slice, *, transposed: bool
     ) -> Plan:
@@ -69,6 +74,11 @@ class FrozenMatrix(nn.Module):
         if torch.is_grad_enabled():
             return project(x, [Projection.of(self, pair)])[0]
         return add_lora(self.infer(x), x, pair)
+
+    def multiply_tokens(self, backend: Backend, x: Tensor, adapter: Tensor | None = None) -> Tensor:
+        """`multiply` for a pack; see `p2pnet.compute.layers.packed`."""
+        (pair,) = pairs(adapter, [(self.columns, self.vocabulary)])
+        return backend.linear(x, Projection.of(self, pair))
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +97,10 @@ class Projection:
 
     @staticmethod
     def of(layer: nn.Module, pair: Pair | None = None, rows: slice = slice(None)) -> Projection:
-        """The projection of a Linear, or of some rows of a `FrozenMatrix`."""
-        if isinstance(layer, nn.Linear):
-            return Projection(layer.weight, layer.bias, pair, 0, layer.out_features)
+        """The projection of a Linear, of a tied Embedding, or of some rows of a `FrozenMatrix`."""
+        if isinstance(layer, nn.Linear | nn.Embedding):
+            bias = getattr(layer, "bias", None)
+            return Projection(layer.weight, bias, pair, 0, len(layer.weight))
         assert isinstance(layer, FrozenMatrix)
         first, end, _ = rows.indices(layer.vocabulary)
         bias = None if layer.bias is None else layer.bias[rows]

@@ -9,20 +9,18 @@ from functools import lru_cache
 import torch
 from torch import Tensor, nn
 
-from p2pnet.compute.backends.cpu.packed_attention import attend, rotate
+from p2pnet.compute.backends.backend import AttentionSettings
+from p2pnet.compute.batch import Batch
 from p2pnet.compute.devices import moved
 from p2pnet.compute.layers.attention import grouped_attention
 from p2pnet.compute.layers.fusion import Fusable
 from p2pnet.compute.layers.kv_cache import KVCacheBatch, causal
 from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.packed import SharedPrefixes
-from p2pnet.compute.layers.projections import Projection, project
-from p2pnet.compute.layers.rms_norm import rms_norm
+from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.rope import Rope, frequencies
 from p2pnet.graph.catalogue.sequences import YARN_LLAMA4
 
 _MAX_DISTANCE = 128  # the distance in tokens beyond which all share one bucket
-
-Rope = tuple[int, str, float, tuple[float, ...]]  # the arguments of `frequencies`
 
 
 class RotaryAttention(Fusable):
@@ -114,75 +112,41 @@ class RotaryAttention(Fusable):
             output = output * gate.sigmoid()
         return adapted(self.o_proj, output.reshape(samples, tokens, -1), out)
 
-    def forward_packed(
-        self,
-        lengths: Sequence[int],
-        x: Tensor,
-        adapter: Tensor | None = None,
-        shared: SharedPrefixes | None = None,
-    ) -> Tensor:
+    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         """See `p2pnet.compute.layers.packed`. Packed networks are causal."""
-        if (fused := self._forward_fused(lengths, x, adapter, shared)) is not None:
+        if (fused := self._forward_fused(batch, x, adapter)) is not None:
             return fused
+        backend = batch.backend
         *into, out = pairs(adapter, self._sizes)
-        outputs = project(x, self.projections(self._sizes[:-1], into))
+        outputs = backend.project(x, self.projections(self._sizes[:-1], into))
         query, key, value = (output.view(x.shape[1], -1, self.head_dim) for output in outputs)
         gate = None
         if self.gated:
             query, gate = query[:, ::2], query[:, 1::2]
         if self.q_norm is not None and self.k_norm is not None:
-            query, key = rms_norm(self.q_norm, query), rms_norm(self.k_norm, key)
-        if shared is None or shared.shares_queries:
-            output = self._attend_packed(lengths, query, key, value, shared)
-        else:
-            query, key, value = (shared.expand(each, 0) for each in (query, key, value))
-            output = shared.compact(self._attend_packed(lengths, query, key, value, None), 0)
+            query, key = backend.rms_norm(self.q_norm, query), backend.rms_norm(self.k_norm, key)
+        query_scales = None
+        if self.scales_queries:
+            places = torch.cat([torch.arange(length) for length in batch.lengths])
+            query_scales = self.query_scales(places).to(x.device)
+        settings = AttentionSettings(self.rope, self.window, 0.0, self.sinks, query_scales)
+        output = backend.attend(batch, query, key, value, settings)
         if gate is not None:
             output = output * gate.sigmoid()
-        return project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]
+        return backend.project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]
 
-    def _forward_fused(
-        self,
-        lengths: Sequence[int],
-        x: Tensor,
-        adapter: Tensor | None,
-        shared: SharedPrefixes | None,
-    ) -> Tensor | None:
+    def _forward_fused(self, batch: Batch, x: Tensor, adapter: Tensor | None) -> Tensor | None:
         """`forward_packed` in kernels; None where they do not apply."""
         layers = self.fused_layers(x, self._sizes, self.o_proj, adapter)
         if not layers or self.sinks is not None or self.gated or self.scales_queries:
             return None
         from p2pnet.compute.backends.cpu.fused_training import FusedAttention, short_pack
 
-        if (pack := short_pack(tuple(lengths), shared, self.window)) is None:
+        if (pack := short_pack(tuple(batch.lengths), batch.shared, self.window)) is None:
             return None
         norms = [norm for norm in (self.q_norm, self.k_norm) if norm is not None]
-        angles = () if self.rope is None else pack_angles(self.rope, (pack.longest,), x.device)
+        angles = () if self.rope is None else batch.angles_by_position(self.rope)
         return FusedAttention(layers, pack, self.head_dim, norms, angles)(x, adapter)
-
-    def _attend_packed(
-        self,
-        lengths: Sequence[int],
-        query: Tensor,
-        key: Tensor,
-        value: Tensor,
-        shared: SharedPrefixes | None,
-    ) -> Tensor:
-        """Of `shared` tokens, only the keys and values are repeated."""
-
-        def compact(by_token: Tensor) -> Tensor:
-            return by_token if shared is None else shared.compact(by_token, 0)
-
-        if self.rope is not None:
-            cos, sin = map(compact, pack_angles(self.rope, tuple(lengths), query.device))
-            query, key = rotate(query, cos, sin), rotate(key, cos, sin)
-        if self.scales_queries:
-            scales = self.query_scales(torch.cat([torch.arange(length) for length in lengths]))
-            query = query * compact(scales.to(query.device))[:, None, None]
-        if shared is not None:
-            key, value = shared.expand(key, 0), shared.expand(value, 0)
-        skipped = () if shared is None else shared.shared_lengths
-        return attend(query, key, value, lengths, self.window, sinks=self.sinks, skipped=skipped)
 
 
 def rotated(
@@ -227,68 +191,8 @@ def _angles(rope: Rope, begin: tuple[int, ...], tokens: int) -> tuple[Tensor, Te
     return angles.cos() * scale, angles.sin() * scale
 
 
-@lru_cache(maxsize=8)  # the same in all layers
-def pack_angles(
-    rope: Rope, lengths: tuple[int, ...], device: torch.device
-) -> tuple[Tensor, Tensor]:
-    """RoPE's cosines and sines for the tokens of a pack, [tokens, 1, pairs]."""
-    inv_freq, scale = frequencies(*rope)
-    places = torch.cat([torch.arange(length, device=device) for length in lengths])
-    angles = places[:, None, None].float() * moved(inv_freq, device)
-    return angles.cos() * scale, angles.sin() * scale
-
-
 def _rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     if (size := cos.shape[-1]) < x.shape[-1]:
         return torch.cat([_rotate(x[..., :size], cos, sin), x[..., size:]], dim=-1)
     first, second = x.chunk(2, dim=-1)
     return x * cos + torch.cat([-second, first], dim=-1) * sin
-
-
-@lru_cache(maxsize=16)  # also so that a GPU keeps them
-def frequencies(
-    head_dim: int, kind: str, theta: float, scaling: tuple[float, ...], *, nearest: bool = False
-) -> tuple[Tensor, float]:
-    """RoPE's frequency for each pair of a head's values, and a factor for all values.
-
-    `kind` is the method of context extension, and `scaling` its parameters:
-
-        default
-        linear        factor
-        llama3        factor, low and high frequency factor, original length
-        yarn          factor, original length, fast and slow beta, attention factor
-        yarn_exact    the same, without rounding
-        yarn_llama4   those of yarn, then the beta of `RotaryAttention.query_scales`
-        proportional  the fraction of pairs that rotate, factor
-        longrope      attention factor, then a factor for each pair
-
-    With `nearest`, the last bits are the same on every CPU, instead of matching transformers'.
-    """
-    exponents = torch.arange(0, head_dim, 2, device="cpu").float() / head_dim
-    inv_freq = 1.0 / (theta ** (exponents.double() if nearest else exponents)).float()
-    if kind == "linear":
-        return inv_freq / scaling[0], 1.0
-    if kind == "proportional":
-        inv_freq[int(scaling[0] * head_dim // 2) :] = 0
-        return inv_freq / scaling[1], 1.0
-    if kind == "longrope":  # Ding et al., "LongRoPE", ICML 2024
-        return inv_freq / torch.tensor(scaling[1:], device="cpu"), scaling[0]
-    if kind == "llama3":
-        factor, low, high, length = scaling
-        waves = 2 * math.pi / inv_freq
-        share = ((length / waves - low) / (high - low)).clamp(0, 1)
-        return (1 - share) * inv_freq / factor + share * inv_freq, 1.0
-    if kind in ("yarn", "yarn_exact", YARN_LLAMA4):  # Peng et al., "YaRN", 2023
-        factor, length, fast, slow, attention = scaling[:5]
-
-        def pair(rotations: float) -> float:
-            return head_dim * math.log(length / (rotations * 2 * math.pi)) / (2 * math.log(theta))
-
-        low, high = pair(fast), pair(slow)
-        if kind != "yarn_exact":
-            low, high = math.floor(low), math.ceil(high)
-        low, high = max(low, 0), min(high, head_dim - 1)
-        width = high - low or 0.001
-        stretched = ((torch.arange(head_dim // 2, device="cpu") - low) / width).clamp(0, 1)
-        return stretched * inv_freq / factor + (1 - stretched) * inv_freq, attention
-    return inv_freq, 1.0

@@ -8,13 +8,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.compute.backends.cpu.packed_attention import attend, rotate
+from p2pnet.compute.backends.backend import AttentionSettings
+from p2pnet.compute.batch import Batch
 from p2pnet.compute.layers.fusion import Fusable
 from p2pnet.compute.layers.kv_cache import KVCacheBatch, causal
 from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection, project
-from p2pnet.compute.layers.rms_norm import rms_norm
-from p2pnet.compute.layers.rotary_attention import Rope, pack_angles, rotated
+from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.layers.rotary_attention import rotated
+from p2pnet.compute.rope import Rope
 
 
 class KVProjection(Fusable):
@@ -85,16 +86,15 @@ class SharedKVAttention(nn.Module):
         return adapted(self.o_proj, output.transpose(1, 2).flatten(2), out)
 
     def forward_packed(
-        self, lengths: Sequence[int], x: Tensor, kv: Tensor, adapter: Tensor | None = None
+        self, batch: Batch, x: Tensor, kv: Tensor, adapter: Tensor | None = None
     ) -> Tensor:
         """The output for a pack, in which each sample attends only to its own tokens."""
         into, out = pairs(adapter, self._sizes)
         heads = (x.shape[1], -1, self.head_dim)
-        (query,) = project(x, [Projection.of(self.q_proj, into)])
-        query = rms_norm(self.q_norm, query.view(heads))
+        backend = batch.backend
+        (query,) = backend.project(x, [Projection.of(self.q_proj, into)])
+        query = backend.rms_norm(self.q_norm, query.view(heads))
         key, value = kv.reshape(heads).chunk(2, dim=1)
-        if self.rope is not None:
-            cos, sin = pack_angles(self.rope, tuple(lengths), x.device)
-            query, key = rotate(query, cos, sin), rotate(key, cos, sin)
-        output = attend(query, key, value, lengths, self.window, scale=1.0)
-        return project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]
+        settings = AttentionSettings(self.rope, self.window, scale=1.0)
+        output = backend.attend(batch, query, key, value, settings)
+        return backend.project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 from torch import Tensor, nn
 
+from p2pnet.compute.batch import Batch
 from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection, project
+from p2pnet.compute.layers.projections import Projection
 
 
 class ShortConv(nn.Module):
@@ -34,15 +33,13 @@ class ShortConv(nn.Module):
             caches = KVCacheBatch([KVCache()])
         return adapted(self.out_proj, caches.each(self.mix, projected), out)
 
-    def forward_packed(
-        self, lengths: Sequence[int], x: Tensor, adapter: Tensor | None = None
-    ) -> Tensor:
+    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         """The output for a pack, in which each sample begins with an empty state."""
         into, out = pairs(adapter, self._sizes)
-        (projected,) = project(x, [Projection.of(self.in_proj, into)])
-        samples = torch.split(projected, list(lengths), dim=1)
+        (projected,) = batch.backend.project(x, [Projection.of(self.in_proj, into)])
+        samples = torch.split(projected, batch.lengths, dim=1)
         mixed = torch.cat([self.mix(KVCache(), sample) for sample in samples], dim=1)
-        return project(mixed, [Projection.of(self.out_proj, out)])[0]
+        return batch.backend.project(mixed, [Projection.of(self.out_proj, out)])[0]
 
     def mix(self, cache: KVCache, projected: Tensor) -> Tensor:
         """Gates and convolves the next chunk's projections, and advances the cache.

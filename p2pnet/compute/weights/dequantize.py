@@ -44,7 +44,7 @@ def int4_dequantizer(device: torch.device) -> Int4Dequantizer:
     """The implementation with the least memory traffic that passes the self-test on a device."""
     if device.type == "cpu":
         return _int4_in_place
-    if _has_triton(device):
+    if has_triton(device):
         if not (why := _self_test(_int4_by_triton, device)):
             return _int4_by_triton
         logger.warning(
@@ -81,7 +81,8 @@ def _int4_by_triton(pairs: Tensor, scales: Tensor) -> Tensor:
     return dequantize_int4(pairs, scales)
 
 
-def _has_triton(device: torch.device) -> bool:
+def has_triton(device: torch.device) -> bool:
+    """Whether Triton is installed, and supports a device."""
     if device.type != CUDA or find_spec("triton") is None:
         return False
     return torch.cuda.get_device_capability(device) >= _TRITON_CAPABILITY_MIN

@@ -71,13 +71,16 @@ class _Matrix(FrozenMatrix):
         self._step = max(1, (_CPU_VALUES if device.type == "cpu" else _GPU_VALUES) // self.columns)
 
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
+        if not self._parts and isinstance(which, Tensor):  # a lookup, which decoding needs too
+            some = selected(self._host_parts, which.cpu(), columns, self.columns)
+            return dequantized(some).to(self._device)
+        return dequantized(selected(self.parts(), which, columns, self.columns))
+
+    def parts(self) -> Mapping[str, Tensor]:
         if not self._parts:
-            if isinstance(which, Tensor):  # an embedding's lookup, which decoding needs too
-                some = selected(self._host_parts, which.cpu(), columns, self.columns)
-                return dequantized(some).to(self._device)
             self._fused = None
             self._parts = {name: part.to(self._device) for name, part in self._host_parts.items()}
-        return dequantized(selected(self._parts, which, columns, self.columns))
+        return self._parts
 
     def infer(self, x: Tensor) -> Tensor:
         tokens, shape = x.reshape(-1, self.columns), (*x.shape[:-1], self.vocabulary)
@@ -104,6 +107,7 @@ class QuantizedLinear(_Matrix):
     """A Linear with a quantized weight."""
 
     forward = FrozenMatrix.multiply
+    forward_tokens = FrozenMatrix.multiply_tokens
 
 
 class QuantizedEmbedding(_Matrix):

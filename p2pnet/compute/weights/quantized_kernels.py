@@ -72,6 +72,7 @@ class KernelLinear(FrozenMatrix):
         return torch.from_numpy(self.on_arrays(x.numpy()))
 
     forward = FrozenMatrix.multiply
+    forward_tokens = FrozenMatrix.multiply_tokens
 
 
 class KernelEmbedding(FrozenMatrix):

@@ -75,6 +75,8 @@ class StreamedLinear(StreamedRows):
         self.can_add_product = kernels and can_add_products()
         self._loaded = window.add(layer, load)
 
+    forward_tokens = FrozenMatrix.multiply_tokens
+
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
         return self._loaded().rows(which, columns)
 

@@ -18,10 +18,11 @@ import numpy as np
 
 from p2pnet.base import clock
 from p2pnet.base.driver import loop_time
+from p2pnet.base.keys import sha256
 from p2pnet.base.units import CPU
 from p2pnet.compute.state import encode_state, view_state, without_optimizer
 from p2pnet.data.batching import batching_of
-from p2pnet.data.packing import pack_sharing
+from p2pnet.data.packing import pack, pack_sharing
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
@@ -44,7 +45,7 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 
 if TYPE_CHECKING:
-    from p2pnet.vnode.training.local_trainer import LocalTrainer
+    from p2pnet.compute.backends.backend import Backend
 
 INFERENCE_GAP_S = 0.25  # the longest pause between two batches that still holds training back
 MAKING_SHARE = 1 / 3  # of a step's time, for an objective's batch; it is only shown to the user
@@ -106,6 +107,7 @@ class InnerLoop:
 
     Attributes:
         device: where it computes.
+        backend: with which a `GpuTrainer` computes there; None: a `LocalTrainer` does.
         pack_tokens: the longest pack for which its caller has reserved memory.
     """
 
@@ -118,6 +120,7 @@ class InnerLoop:
         self._compute, self._spare = compute, spare
         self.device, self.pack_tokens = compute.device, 0
         self._make_runner = make_runner or StageRunner
+        self.backend: Backend | None = None
         self._frozen: StageRunner | None = None
         self._lacks_kernels = False
         # The last inner loop's trainer, and its reference model, if they can be used again.
@@ -131,12 +134,13 @@ class InnerLoop:
         usual = self._compute.fingerprint_of(self.device)
         if self._lacks_kernels:  # its sums differ from those of equal machines that have them
             return usual[:STEPS_CHARS] + usual[STEPS_CHARS:][::-1]
-        return usual
+        return _with_rounding(usual, "" if self.backend is None else self.backend.name)
 
     async def move_to(self, device: str) -> None:
         """Unloads the frozen VNodes, while no inner loop runs. `load_frozen` must follow."""
         async with self._loading:
             self.device, self._frozen, self._step_times = device, None, StepTimes()
+            self.backend = None
             self.release()
 
     def release(self) -> None:
@@ -154,6 +158,8 @@ class InnerLoop:
                 runner = self._make_runner(graph, graph.vnodes(), self.device)
                 await load(runner, [vnode for vnode in graph.vnodes() if graph.is_frozen(vnode)])
                 self._lacks_kernels = _lacks_kernels(runner)
+                if runner.device != CPU:
+                    self.backend = await self._compute.run(_backend_for, graph, runner)
                 self._frozen = runner
 
     async def check(self, objective: Objective) -> None:
@@ -199,10 +205,12 @@ class InnerLoop:
             terms = _terms(start, assignment, number)
             lent: AbstractContextManager[int] = nullcontext(1)
             if self._spare is not None:
-                lent = self._spare.lent_to(trainer.runner, len(rows), self.pack_tokens)
+                sizes = len(rows), self.pack_tokens, trainer.wanted_bytes
+                lent = self._spare.lent_to(trainer.runner, *sizes)
             with _refusing(), _stopping(trainer), _stopping(fixed), lent:
                 if objective is None:
-                    batch = WeightedBatch(await run_for(self, _micro_batches, graph, data, rows))
+                    split = partial(_micro_batches, shares_prefixes=self.backend is None)
+                    batch = WeightedBatch(await run_for(self, split, graph, data, rows))
                 else:
                     fixed.runner.recomputation.use_workers_of(trainer.runner.recomputation)
                     seed = f"{start.graph.seed} {start.step}"  # the same for all peers
@@ -229,7 +237,7 @@ class InnerLoop:
             loss=math.fsum(each.loss for each in done) / len(done),
             correct=sum(each.correct for each in done),
             answers=sum(each.samples for each in done),
-            fingerprint=self.fingerprint,
+            fingerprint=_with_rounding(self.fingerprint, trainer.rounding),
             assignment=assignment.to_proto(),
             rollouts=rollouts if rollouts.groups else None,
         )
@@ -261,10 +269,15 @@ class InnerLoop:
         idle: LocalTrainer | None,
     ) -> LocalTrainer:
         """Building one takes about as long as a short step, so an `idle` one is used again."""
-        if idle is not None and idle.runner.graph.optimizer == graph.optimizer:
-            await self._compute.run(idle.runner.do_load_weights, states, step)
+        if idle is not None and idle.can_restart(graph):
+            await self._compute.run(idle.restart, graph, states, step)
             return idle
         weights = _without_optimizer(graph, states)
+        if self.backend is not None:
+            from p2pnet.vnode.training.gpu_trainer import GpuTrainer  # torch
+
+            given = graph, weights, step, self.device, self._frozen, self.backend
+            return await self._compute.run(GpuTrainer, *given)
         make = partial(LocalTrainer, is_inner_loop=True)
         return await self._compute.run(
             make, graph, weights, step, self.device, self._make_runner, self._frozen
@@ -310,6 +323,20 @@ class InnerLoop:
             await asyncio.sleep(min(seconds / 4, INFERENCE_GAP_S))
 
 
+def _backend_for(graph: CompiledGraph, frozen: StageRunner) -> Backend | None:
+    from p2pnet.vnode.training.gpu_trainer import backend_for  # torch
+
+    return backend_for(outer_step.local_graph(graph, "", 0), frozen)
+
+
+def _with_rounding(fingerprint: str, rounding: str) -> str:
+    """A fingerprint whose part for sums also covers something else that changes them."""
+    if not rounding:
+        return fingerprint
+    digest = sha256(f"{fingerprint} {rounding}".encode()).hex()
+    return fingerprint[:STEPS_CHARS] + digest[STEPS_CHARS : len(fingerprint)]
+
+
 def _lacks_kernels(runner: StageRunner) -> bool:
     """Whether a CPU has to leave products to torch that other CPUs compute in kernels."""
     from p2pnet.compute.weights.quantized_kernels import has_kernels
@@ -346,10 +373,12 @@ def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTe
     )
 
 
-def _micro_batches(graph: CompiledGraph, data: Data, rows: Array) -> list[dict[str, Array]]:
+def _micro_batches(
+    graph: CompiledGraph, data: Data, rows: Array, *, shares_prefixes: bool
+) -> list[dict[str, Array]]:
     x, y = data[0][rows], data[1][rows]
     if graph.is_packed:
-        return pack_sharing(graph, x, y)
+        return (pack_sharing if shares_prefixes else pack)(graph, x, y)
     return batching_of(graph).split({next(iter(graph.inputs)): x, TARGET: y})
 
 

@@ -27,9 +27,10 @@ from p2pnet.compute.layers.gated_delta_net import GatedDeltaNet
 from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.compute.layers.lora import Pair, Sizes, pairs
 from p2pnet.compute.layers.modules import Add, Embedding, SoftCap
-from p2pnet.compute.layers.rotary_attention import Rope, RotaryAttention, frequencies, positions
+from p2pnet.compute.layers.rotary_attention import RotaryAttention, positions
 from p2pnet.compute.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.compute.layers.short_conv import ShortConv
+from p2pnet.compute.rope import Rope, frequencies
 from p2pnet.compute.weights.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.graph.catalogue.sequences import HEAD_SIZE_MAX
 from p2pnet.hops.tensors import Array

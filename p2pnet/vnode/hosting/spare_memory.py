@@ -57,7 +57,7 @@ class SpareMemory:
 
     @contextmanager
     def lent_to(
-        self, runner: object, batch_samples: int = 0, pack_tokens: int = 0
+        self, runner: object, batch_samples: int = 0, pack_tokens: int = 0, wanted_bytes: int = 0
     ) -> Iterator[int]:
         """Gives the enclosed training the workers and activations that the free memory allows.
 
@@ -65,6 +65,7 @@ class SpareMemory:
 
         Args:
             pack_tokens: the longest pack, if the caller has reserved for it instead of `grow`.
+            wanted_bytes: for activations; by default all of those of each worker's pack.
         """
         if not isinstance(runner, StageRunner):  # simulated
             yield 1
@@ -88,8 +89,9 @@ class SpareMemory:
         user.helpers = max(0, others - further)
         workers_bytes = further * each_bytes + others * HELPER_BYTES
         packs = workers if len(vnodes) == len(graph.vnodes()) else IN_FLIGHT_MAX
-        wanted = packs * activation_bytes(graph, vnodes) if recomputes else 0
-        size_bytes = min(wanted, room_bytes - workers_bytes)
+        if recomputes and not wanted_bytes:
+            wanted_bytes = packs * activation_bytes(graph, vnodes)
+        size_bytes = min(wanted_bytes, room_bytes - workers_bytes)
         shrinks = size_bytes < user.spare_bytes
         user.spare_bytes = size_bytes
         self._memory.reserve(Use.ACTIVATIONS, self, workers_bytes + size_bytes, self._evict)

@@ -99,6 +99,24 @@ class LocalTrainer:
             is_inner_loop=is_inner_loop,
         )
 
+    @property
+    def rounding(self) -> str:
+        """What has changed the last bits of its steps, besides the machine and the backend."""
+        return ""
+
+    @property
+    def wanted_bytes(self) -> int:
+        """How much spare memory it could use; 0: as much as any `StageRunner`."""
+        return 0
+
+    def can_restart(self, graph: CompiledGraph) -> bool:
+        """Whether it can run the inner loop of this graph, which is of the same network."""
+        return self.runner.graph.optimizer == graph.optimizer
+
+    def restart(self, graph: CompiledGraph, states: Mapping[str, bytes], step: int) -> None:
+        """Begins another inner loop, from these states. Raises MalformedError."""
+        self.runner.do_load_weights(states, step)
+
     def step(
         self, micro_batches: Sequence[Mapping[str, Array]], terms: TrainingTerms = NO_TERMS
     ) -> float:

@@ -97,8 +97,9 @@ class Recomputation:
         return bool(self._packs)
 
     def use_workers_of(self, other: Recomputation) -> None:
-        """Uses the workers that another has memory for, while that one is idle."""
+        """Uses the workers and the memory that another has, while that one is idle."""
         self.workers, self.helpers = other.workers, other.helpers
+        self.reserved_tokens, self.spare_bytes = other.reserved_tokens, other.spare_bytes
 
     def forward(
         self, run: StagePlan, step: int, micro_batch: int, outside: Outside, compute: Compute

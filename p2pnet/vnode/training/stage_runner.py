@@ -300,7 +300,7 @@ class StageRunner(InferenceRunner):
     def _forward_node(
         self, step: int, micro_batch: int, op: Operation, tensors: Sequence[Tensor], keep: bool
     ) -> tuple[Tensor, Metrics | None]:
-        self._check_running()
+        self.check_running()
         # Use weights of a fixed age, not the newest, so that the result does not depend on this
         # host's speed. Local learning has no staleness, and may apply steps before they are
         # decided.
@@ -369,7 +369,7 @@ class StageRunner(InferenceRunner):
             return self._forward_node(step, micro_batch, op, tensors, keep)[0]
 
         for op in self.recomputation.backward(run, step, micro_batch, recompute):
-            self._check_running()
+            self.check_running()
             component = self._components[op.vnode]
             key = (step, micro_batch, op.node)
             parts = sorted(arrived.pop(op.node, []), key=lambda part: part[:2])
@@ -588,7 +588,8 @@ class StageRunner(InferenceRunner):
     def _tiling(self) -> AbstractContextManager[None]:
         return tiling(self.tile_workers, is_fused=self.options.is_inner_loop)
 
-    def _check_running(self) -> None:
+    def check_running(self) -> None:
+        """Lets urgent work run; raises CancelledByUs if the runner was stopped."""
         preemption_point()
         if self.stopped:
             raise CancelledByUs("the term has ended")

@@ -6,9 +6,11 @@ from other_device import DEVICE, other_device
 from torch import nn
 
 from p2pnet.compute.backends.cpu import packed_attention
+from p2pnet.compute.backends.float32 import FLOAT32
+from p2pnet.compute.batch import Batch, SharedPrefixes
 from p2pnet.compute.components import InferenceComponent
-from p2pnet.compute.layers.packed import SharedPrefixes, forward_packed, forward_tokens
-from p2pnet.compute.layers.rotary_attention import pack_angles
+from p2pnet.compute.layers import packed as packed_layers
+from p2pnet.compute.layers.packed import forward_packed, forward_tokens
 from p2pnet.compute.parallel import tiling
 from p2pnet.compute.quantization import KINDS, quantize
 from p2pnet.compute.state import PARAM
@@ -79,7 +81,9 @@ def test_shared_queries_give_the_gradients_of_repeated_ones(config, tile_workers
     def gradients(*, shares_queries):
         shared = SharedPrefixes(positions, positions.device)
         shared.shares_queries = shares_queries
-        output = module.forward_packed(shared.lengths, *inputs, shared=shared)
+        output = module.forward_packed(
+            Batch.of(FLOAT32, shared.lengths, positions.device, shared), *inputs
+        )
         return with_gradients(output, [*inputs, *module.parameters()])
 
     with tiling(tile_workers):
@@ -97,7 +101,7 @@ def test_another_device_gives_the_same_results(kind, config):
         inputs = [each.detach().to(DEVICE).requires_grad_() for each in inputs]
         found = with_gradients(packed(module, inputs), [*inputs, *module.parameters()])
         found = [each.detach().cpu() for each in found]
-    pack_angles.cache_clear()
+    packed_layers._batch.cache_clear()
     torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-4)
 
 

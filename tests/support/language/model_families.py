@@ -138,7 +138,9 @@ PLACES = [("embeddings.position_embeddings.weight", family) for family in ("robe
 TOKENS = torch.tensor([[5, 17, 80, 3, 9, 41, 41, 2, 60, 33, 7, 11, 95]])
 
 
-def saved(path: Path, kind: str, settings: Mapping[str, Any]) -> torch.nn.Module:
+def saved(
+    path: Path, kind: str, settings: Mapping[str, Any], noise: float = 0.2
+) -> torch.nn.Module:
     """Creates a model with random weights, and saves it."""
     from transformers import CONFIG_MAPPING, AutoModel, AutoModelForCausalLM  # takes seconds
 
@@ -149,7 +151,7 @@ def saved(path: Path, kind: str, settings: Mapping[str, Any]) -> torch.nn.Module
     model = auto.from_config(config, attn_implementation="eager").eval()
     with torch.no_grad():  # norms and biases start as ones and zeros, which would hide errors
         for param in model.parameters():
-            param.add_(0.2 * torch.randn(param.shape))
+            param.add_(noise * torch.randn(param.shape))
         for name, buffer in model.named_buffers():
             if name.endswith("layer_scalar"):
                 buffer.fill_(0.75)

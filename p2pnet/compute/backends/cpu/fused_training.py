@@ -34,7 +34,7 @@ from p2pnet.graph.tiles import TILE_WORK_MIN
 from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
-    from p2pnet.compute.layers.packed import SharedPrefixes
+    from p2pnet.compute.batch import SharedPrefixes
 
 
 def _array(tensor: Tensor) -> Array:
