@@ -184,7 +184,7 @@ programs: $(PROGRAMS)/.ready
 	$(BIN)/pytest -s tests/cluster/stories/test_programs.py
 
 gpu: $(READY)
-	@$(BIN)/python -m benchmarks --only device $(ARGS)
+	@$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 dist: $(READY)
 	@mkdir -p dist build
