@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from benchmarks.gpu import community, conformance, other_jobs, peers, training_speed
+from benchmarks.gpu import community, conformance, other_jobs, peers, steps, training_speed
 from benchmarks.gpu.part import Part, Settings
 from benchmarks.gpu.shapes import SMALL, TINY
 from benchmarks.gpu.workloads import CASES, WORKLOADS
@@ -13,10 +13,20 @@ from p2pnet.base.units import CPU
 GROUPS = {
     "community": ("community-gpu", "community-cpu", "other-jobs"),
     "speed": tuple(case.name for case in CASES),
+    "steps": tuple(part.name for part in steps.parts_of(is_tiny=False)),
     "peers": tuple(peers.MODULES),
 }
 # The other parts run the same code, on another device or shape.
-TINY_DEFAULT = "conformance", "community-cpu", "other-jobs", "1.7b-plain", "peers"
+TINY_DEFAULT = (
+    "conformance",
+    "community-cpu",
+    "other-jobs",
+    "steps-1.7b",
+    "memory",
+    "loss",
+    "1.7b-plain",
+    "peers",
+)
 
 
 def select_parts(settings: Settings, only: Collection[str]) -> list[Part]:
@@ -36,6 +46,7 @@ def select_parts(settings: Settings, only: Collection[str]) -> list[Part]:
         community.part_of("community-gpu", shape, settings.device),
         community.part_of("community-cpu", shape, CPU),
         other_jobs.part_of("other-jobs", shape),
+        *steps.parts_of(is_tiny=settings.is_tiny),
         *(training_speed.part_of(case, is_tiny=settings.is_tiny) for case in CASES),
         *(peers.part_of(peer, workloads) for peer in peers.MODULES),
     ]

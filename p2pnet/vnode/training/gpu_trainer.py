@@ -74,7 +74,7 @@ class GpuTrainer(LocalTrainer):
         backend: Backend,
     ) -> None:
         super().__init__(graph, states, after_step, device, None, frozen, is_inner_loop=True)
-        self._backend, self._model = backend, _model_of(self.runner)
+        self.backend, self._model = backend, _model_of(self.runner)
         self.graphs = GraphCache(self._model, backend)
         self._optimizer = _optimizer_of(graph)
         self._pack_limits: set[int] = set()
@@ -107,7 +107,7 @@ class GpuTrainer(LocalTrainer):
         applies: bool = True,
     ) -> Iterator[int]:
         packs, step = self._checked(micro_batches), self.runner.step + 1
-        for done in self._accumulate(self._backend, packs, token_weights):
+        for done in self._accumulate(self.backend, packs, token_weights):
             if done < len(packs):
                 yield done
         if not math.isfinite(norm := self._gradient_norm(step)):
@@ -132,7 +132,7 @@ class GpuTrainer(LocalTrainer):
         for group in self._groups(samples):
             some = [samples[index] for index in group]
             pack = JoinedPack.of(self._graph, some)
-            losses = self._passes(self._backend, pack, learns=False).forward()
+            losses = self._passes(self.backend, pack, learns=False).forward()
             if not losses.scores.isfinite().all():
                 losses = self._passes(FLOAT32, pack, learns=False).forward()
             scores = losses.scores.cpu().numpy()
