@@ -39,6 +39,9 @@ ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round 
 # these: the trainers' weights drift apart, a job of few rounds learns less (measured with 15 and 50
 # rounds), and the work of a trainer that leaves is lost.
 DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
+# Where only one machine can train: the overhead of a job that is worth longer rounds, the share of
+# the time to which they bring it, and the most that a crash may then lose.
+ALONE_OVERHEAD_S_MIN, ALONE_OVERHEAD_SHARE, ALONE_ROUND_S_MAX = 10.0, 0.03, 60.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
 # Against rounds of one step, an adapter's inner loops waste this share of what `_waste` expects. In
 # jobs of 50 steps, `benchmarks.community.adapter_loss` finds almost no waste.
@@ -337,6 +340,8 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
         least = min(INNER_STEPS_MIN, round(ROUND_S_MAX / step_s))
         # A round advances the job by a step, so it must train a batch.
         steps = max(round(min(wanted, most)), least, math.ceil(work.batch_size / in_step))
+        if given.trainers <= 1 and given.overhead_s:
+            steps = max(steps, round(_steps_alone(work.samples / in_step, step_s, overhead_s)))
     train_s = steps * step_s
     seconds = work.samples / in_step * step_s
     seconds += overhead_s * max(1.0, work.samples / in_step / steps)
@@ -368,6 +373,17 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
         last_steps,
         takes_turns,
     )
+
+
+def _steps_alone(job_steps: float, step_s: float, overhead_s: float) -> float:
+    """The inner steps with which a GPU that trains alone hardly waits for its outer steps.
+
+    Its weights drift from nobody's, so it keeps `ROUNDS_MIN` rounds only while they cost little.
+    """
+    if ROUNDS_MIN * overhead_s <= ALONE_OVERHEAD_S_MIN:
+        return 0.0
+    train_s = min(overhead_s / ALONE_OVERHEAD_SHARE, ALONE_ROUND_S_MAX)
+    return min(train_s / step_s, INNER_STEPS_MAX, job_steps)
 
 
 def _cost(work: Workload, option: Choice) -> float:
