@@ -45,9 +45,9 @@ def fused_product(parts: Mapping[str, Tensor], device: torch.device) -> Product:
 
 
 @cache
-def has_fused_product(kind: str, device: torch.device) -> bool:
-    """Whether a device computes `fused_product` correctly for a kind of weights."""
-    values = np.random.default_rng(0).standard_normal((66, 256), np.float32)
+def has_fused_product(kind: str, device: torch.device, shape: tuple[int, int]) -> bool:
+    """Whether a device computes `fused_product` correctly for weights of this kind and shape."""
+    values = np.random.default_rng(0).standard_normal((2 + shape[0], shape[1]), np.float32)
     x, parts = torch.from_numpy(values[:2]), quantize(values[2:], kind)
     wanted = F.linear(x, torch.from_numpy(dequantize(parts)))
     try:
@@ -57,5 +57,7 @@ def has_fused_product(kind: str, device: torch.device) -> bool:
     except (RuntimeError, TypeError) as failure:
         why = str(failure).partition("\n")[0]
     if why:
-        logger.warning("%s decodes slowly, without torch's kernel for %s: %s", device, kind, why)
+        logger.warning(
+            "%s decodes some layers without torch's kernel for %s: %s", device, kind, why
+        )
     return not why

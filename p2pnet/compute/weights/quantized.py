@@ -60,14 +60,15 @@ class _Matrix(FrozenMatrix):
         super().__init__()
         kind = StoredWeight(parts).kind
         self._device = device
-        self._can_fuse = device.type != "cpu" and has_fused_product(kind, device)
+        shape = StoredWeight(parts).shape
+        self._can_fuse = device.type != "cpu" and has_fused_product(kind, device, _tested(*shape))
         self._has_two_layouts = self._can_fuse and kind == INT4
         # In the stored layout; `_parts` is empty while the device has the other one.
         self._parts = {suffix: copied(array).to(device) for suffix, array in parts.items()}
         self._host_parts: dict[str, Tensor] = {}
         self._fused: Product | None = None
         self.bias = None if bias is None else copied(bias).to(device)
-        self.vocabulary, self.columns = StoredWeight(parts).shape
+        self.vocabulary, self.columns = shape
         self._step = max(1, (_CPU_VALUES if device.type == "cpu" else _GPU_VALUES) // self.columns)
 
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
@@ -101,6 +102,11 @@ class _Matrix(FrozenMatrix):
                 self._parts = {}
             self._fused = fused_product(self._parts or self._host_parts, self._device)
         return self._fused
+
+
+def _tested(rows: int, columns: int) -> tuple[int, int]:
+    """A small shape that is aligned like this one. Some kernels need multiples of 8 to 128."""
+    return 128 + rows % 128, 128 + columns % 128
 
 
 class QuantizedLinear(_Matrix):

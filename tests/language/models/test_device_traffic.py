@@ -18,8 +18,9 @@ from p2pnet.compute.layers import head_loss, projections
 from p2pnet.compute.layers import rotary_attention as attention
 from p2pnet.compute.layers.kv_cache import KVCacheBatch
 from p2pnet.compute.quantization import KINDS, dequantize, quantize
+from p2pnet.compute.weights import quantized
 from p2pnet.compute.weights.device_products import has_fused_product
-from p2pnet.compute.weights.quantized import QuantizedEmbedding
+from p2pnet.compute.weights.quantized import QuantizedEmbedding, QuantizedLinear
 from p2pnet.data.packing import pack
 from p2pnet.errors import MalformedError
 from p2pnet.graph.adapters import Adaptation, with_adapters
@@ -208,5 +209,26 @@ def test_a_fused_kernel_that_fails_its_test_is_not_used(
 
     monkeypatch.setitem(stand_in._KERNELS, "_weight_int4pack_mm", kernel)
     with other_device():
-        assert not has_fused_product.__wrapped__("int4", torch.device(DEVICE))
+        assert not has_fused_product.__wrapped__("int4", torch.device(DEVICE), (64, 256))
     assert [message.endswith(failure) for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize(("rows", "columns"), [(16, 64), (50257, 32), (64, 48), (64, 64)])
+def test_a_fused_kernel_gets_only_the_shapes_that_it_takes(
+    rows: int, columns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def apples_kernel(x: torch.Tensor, weight: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
+        if any(size % 32 for size in weight.shape):
+            raise RuntimeError("expected multiples of 32")
+        taken.append(tuple(weight.shape))
+        return x @ (weight * scales[:, None]).T
+
+    taken: list[tuple[int, ...]] = []
+    monkeypatch.setitem(stand_in._KERNELS, "_weight_int8pack_mm", apples_kernel)
+    monkeypatch.setattr(quantized, "has_fused_product", has_fused_product.__wrapped__)
+    parts = quantize(np.random.default_rng(0).standard_normal((rows, columns), np.float32), "int8")
+    with other_device():
+        layer = QuantizedLinear(parts, None, torch.device(DEVICE))
+        found = layer.infer(torch.ones(1, columns, device=DEVICE)).cpu()
+    np.testing.assert_allclose(found[0], dequantize(parts).sum(1), atol=1e-4)
+    assert ((rows, columns) in taken) == (rows == columns == 64)
