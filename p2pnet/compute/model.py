@@ -6,6 +6,7 @@ Importing this module imports torch.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import NamedTuple, Protocol, cast
 
 import torch
@@ -44,7 +45,7 @@ class Model:
     """The modules of a network's VNodes, whose trainable parameters it moves into one vector.
 
     Attributes:
-        params, gradients: by `VNODE/NAME`; views of `all_params` and `all_gradients`.
+        params: by `VNODE/NAME`; views of `all_params`.
         matrices: the parameters that backends multiply by.
     """
 
@@ -58,8 +59,6 @@ class Model:
         }
         self.all_params = nn.utils.parameters_to_vector(self.params.values()).detach()
         nn.utils.vector_to_parameters(self.all_params, self.params.values())
-        self.all_gradients = torch.zeros_like(self.all_params)
-        self.gradients = self.split(self.all_gradients)
         self.is_adapter = all(self._vnode_of(name).type == ADAPTER for name in self.params)
         self.matrices = [
             param for param in self.params.values() if param.ndim == 2 and not self.is_adapter
@@ -73,13 +72,23 @@ class Model:
             if self._params_of(node) or not self.learns.isdisjoint(node.inputs):
                 self.learns.add(node.id)
 
+    @cached_property
+    def all_gradients(self) -> Tensor:
+        """A model that only scores never needs them."""
+        return torch.zeros_like(self.all_params)
+
+    @cached_property
+    def gradients(self) -> dict[str, Tensor]:
+        """By the names in `params`; views of `all_gradients`."""
+        return self.split(self.all_gradients)
+
     @property
     def device(self) -> torch.device:
         return self.all_params.device
 
     def split(self, vector: Tensor) -> dict[str, Tensor]:
         """Views of a vector in the shapes of `params`."""
-        parts = vector.split([param.numel() for param in self.params.values()])
+        parts = torch.split(vector, [param.numel() for param in self.params.values()])
         named = zip(self.params.items(), parts, strict=True)
         return {name: part.view(param.shape) for (name, param), part in named}
 
@@ -131,7 +140,8 @@ class EagerPasses:
     ) -> None:
         self._model, self._backend, self._pack, self._plan = model, backend, pack, plan
         self.values = torch.from_numpy(pack.values).to(model.device, copy=True)
-        self._arrays, self._between_blocks = self.values.split(pack.shape.sections), between_blocks
+        self._arrays = torch.split(self.values, pack.shape.sections)
+        self._between_blocks = between_blocks
         self._batch: Batch | None = None
         self._losses: TokenLosses | None = None
         self._checkpoints: dict[int, _Values] = {}  # by block: all that is live before it

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnet.base.units import CUDA
 from p2pnet.compute.backends.backend import Backend
 from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.backends.gpu.attention_kernels import RAGGED_KERNELS
@@ -28,9 +29,9 @@ _LENGTHS = 61, 17, 40  # of the check's samples
 _ADAPTER_STD = 0.002  # of a LoRA matrix that would begin as zeros, and so hide errors
 
 
-def has_fast_float16(device: torch.device) -> bool:
+def has_fast_float16(device: str) -> bool:
     """Whether float16 products are much faster than float32's. On Apple's GPUs they are not."""
-    if device.type != "cuda":
+    if torch.device(device).type != CUDA:
         return False
     return torch.cuda.get_device_capability(device) >= _FLOAT16_CAPABILITY_MIN
 
@@ -64,7 +65,7 @@ def choose_backend(model: Model) -> Backend:
 
 def candidates(device: torch.device) -> Iterator[Backend]:
     """The float16 backends that may work on a device, the fastest first."""
-    attention_kernels = RAGGED_KERNELS if device.type == "cuda" else ()
+    attention_kernels = RAGGED_KERNELS if device.type == CUDA else ()
     if has_triton(device):
         try:
             from p2pnet.compute.backends.gpu.triton_kernels import TritonKernels

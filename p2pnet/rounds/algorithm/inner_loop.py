@@ -122,7 +122,7 @@ class InnerLoop:
         self._make_runner = make_runner or StageRunner
         self.backend: Backend | None = None
         self._frozen: StageRunner | None = None
-        self._lacks_kernels = False
+        self._lacks_kernels = self._needs_float32 = False
         # The last inner loop's trainer, and its reference model, if they can be used again.
         self._idle: tuple[LocalTrainer | None, LocalTrainer | None] = None, None
         self._loading = asyncio.Lock()
@@ -149,6 +149,12 @@ class InnerLoop:
         if self._spare is not None:
             self._spare.release()
 
+    async def may_use_float16(self, graph: CompiledGraph, device: str) -> bool:
+        """Whether `load_frozen` would look for a `backend` on a device."""
+        if device == CPU or not graph.is_packed or self._needs_float32:
+            return False
+        return await self._compute.run(_has_fast_float16, device)
+
     async def load_frozen(
         self, graph: CompiledGraph, load: Callable[[StageRunner, Sequence[str]], Awaitable[None]]
     ) -> None:
@@ -158,8 +164,9 @@ class InnerLoop:
                 runner = self._make_runner(graph, graph.vnodes(), self.device)
                 await load(runner, [vnode for vnode in graph.vnodes() if graph.is_frozen(vnode)])
                 self._lacks_kernels = _lacks_kernels(runner)
-                if runner.device != CPU:
+                if await self.may_use_float16(graph, runner.device):
                     self.backend = await self._compute.run(_backend_for, graph, runner)
+                    self._needs_float32 = self.backend is None
                 self._frozen = runner
 
     async def check(self, objective: Objective) -> None:
@@ -321,6 +328,12 @@ class InnerLoop:
         while batches != self._compute.batches and loop_time() < until:
             batches = self._compute.batches
             await asyncio.sleep(min(seconds / 4, INFERENCE_GAP_S))
+
+
+def _has_fast_float16(device: str) -> bool:
+    from p2pnet.compute.backends.choice import has_fast_float16  # torch
+
+    return has_fast_float16(device)
 
 
 def _backend_for(graph: CompiledGraph, frozen: StageRunner) -> Backend | None:

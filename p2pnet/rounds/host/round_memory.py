@@ -7,12 +7,15 @@ from typing import NamedTuple
 
 from p2pnet.base.units import format_size
 from p2pnet.errors import RefusedError
+from p2pnet.graph.gpu_memory import inner_loop_bytes
 from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, uses_kernels
 from p2pnet.graph.streaming import streamed_vnodes, streaming_bytes
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import NO_MEMORY
-from p2pnet.log.jobs import GRPO, needs_reference
+from p2pnet.log.jobs import GRPO, has_own_loss, needs_reference
 from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.vnode.hosting.admission import Offer
+from p2pnet.vnode.hosting.device_choice import devices_with_room
 from p2pnet.vnode.hosting.reservations import NO_WEIGHTS, Reservations, Use, Weights
 
 
@@ -20,6 +23,29 @@ class _Option(NamedTuple):
     streams: bool
     size_bytes: int
     weights: Weights
+
+
+def reserve_on_gpu(
+    memory: Reservations,
+    offer: Offer,
+    job: JobBegin,
+    tokens: int,
+    device: str,
+    evict: Callable[[], None],
+) -> bool:
+    """Reserves for a `GpuTrainer`, which needs much less than a CPU; False if it does not fit."""
+    graph, network_id = offer.graph, offer.network_id
+    if has_own_loss(job):  # it repeats the prefixes that the objective's packs share
+        tokens *= 2
+    size_bytes = inner_loop_bytes(graph, mode_of(graph, tokens).tokens)
+    if not memory.reserve(Use.ROUNDS, network_id, size_bytes, evict, offer.weights):
+        return False
+    try:
+        devices_with_room((device,), memory, Use.ROUNDS, network_id, graph, graph.vnodes())
+    except RefusedError:
+        return False
+    memory.place(device, Use.ROUNDS, network_id)
+    return True
 
 
 def reserve_inner_loop(

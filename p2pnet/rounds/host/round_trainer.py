@@ -26,7 +26,7 @@ from p2pnet.rounds import rounds
 from p2pnet.rounds.algorithm import outer_step
 from p2pnet.rounds.algorithm.assignments import Assignment, ranges_of
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.rounds.host.round_memory import reserve_inner_loop
+from p2pnet.rounds.host.round_memory import reserve_inner_loop, reserve_on_gpu
 from p2pnet.rounds.host.starting_point import StartingPoint
 from p2pnet.rounds.host.worker_data import WorkerData
 from p2pnet.storage.blob_service import BlobService
@@ -56,13 +56,17 @@ def _software() -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Reserved:
-    """The job that memory is reserved for: its `longest` sample, and the `tokens` of a pack."""
+    """The job that memory is reserved for: its `longest` sample, and the `tokens` of a pack.
+
+    With `is_float16`, the memory is enough only for a `GpuTrainer`.
+    """
 
     offer: Offer
     job: log_pb2.JobBegin
     longest: int
     tokens: int
     streams: bool = False
+    is_float16: bool = False
 
 
 class RoundTrainer:
@@ -156,29 +160,33 @@ class RoundTrainer:
         statements, digest = rounds.job_statements(history), rounds.start_digest_in(history, commit)
         return StartingPoint(net, start, job, dict(commit.states), statements, digest)
 
-    async def _reserve(self, net: HostedNetwork, wanted: _Reserved) -> None:
+    async def _reserve(
+        self, net: HostedNetwork, wanted: _Reserved, *, may_move: bool = False
+    ) -> None:
         """Changes the reservation while no inner loop runs. `_load_frozen` must follow."""
-        before, device = self._reserved, self._inner_loop.device
-        aggregates = not self.trusted or self._swarm.keypair.peer_id in self.trusted
-        streams = reserve_inner_loop(
-            self._memory,
-            wanted.offer,
-            wanted.job,
-            wanted.tokens,
-            self._evict,
-            self._make_room,
-            aggregates=aggregates,
-        )
-        await self._compute.warm()
+        before, loop = self._reserved, self._inner_loop
         if self._compute.device != CPU:
-            # Within a job the device stays, since it sets the fingerprint.
-            is_same_job = before is not None and before.job == wanted.job
-            devices = (device,) if is_same_job else self._compute.devices
-            device = self._choose_device(net, wanted.job, devices)
-        if device != self._inner_loop.device or (before and before.streams != streams):
-            await self._inner_loop.move_to(device)
-        self._reserved = replace(wanted, streams=streams)
-        self._inner_loop.pack_tokens = wanted.tokens
+            await self._compute.warm()
+        # Within a job the device stays, since it sets the fingerprint.
+        is_same_job = before is not None and before.job == wanted.job and not may_move
+        devices = (loop.device,) if is_same_job else self._compute.devices
+        if wanted.job.objective.kind == GRPO and CPU in devices:
+            devices = (CPU,)  # only the CPU's kernels sample the same tokens on all machines
+        given = self._memory, wanted.offer, wanted.job, wanted.tokens
+        device, streams = devices[0], False
+        is_float16 = await loop.may_use_float16(net.graph, device)
+        is_float16 = is_float16 and reserve_on_gpu(*given, device, self._evict)
+        if not is_float16:
+            aggregates = not self.trusted or self._swarm.keypair.peer_id in self.trusted
+            streams = reserve_inner_loop(
+                *given, self._evict, self._make_room, aggregates=aggregates
+            )
+            await self._compute.warm()
+            device = CPU if self._compute.device == CPU else self._place(net, devices)
+        if device != loop.device or (before and before.streams != streams):
+            await loop.move_to(device)
+        self._reserved = replace(wanted, streams=streams, is_float16=is_float16)
+        loop.pack_tokens = wanted.tokens
 
     async def _load_frozen(
         self, net: HostedNetwork, states: Mapping[str, common_pb2.BlobRef]
@@ -193,13 +201,12 @@ class RoundTrainer:
                 await load_vnode(self._compute, self._blobs, runner, net, vnode, states.get(vnode))
 
         await self._inner_loop.load_frozen(net.graph, load)
+        if self._reserved and self._reserved.is_float16 and self._inner_loop.backend is None:
+            await self._reserve(net, self._reserved, may_move=True)  # it has failed its check
+            await self._inner_loop.load_frozen(net.graph, load)
 
-    def _choose_device(
-        self, net: HostedNetwork, job: log_pb2.JobBegin, devices: Sequence[str]
-    ) -> str:
+    def _place(self, net: HostedNetwork, devices: Sequence[str]) -> str:
         """On a node with a GPU, decides where a job trains."""
-        if job.objective.kind == GRPO and CPU in devices:
-            devices = (CPU,)  # only the CPU's kernels sample the same tokens on all machines
         device, *_ = devices_with_room(
             devices, self._memory, Use.ROUNDS, net.network_id, net.graph, net.graph.vnodes()
         )

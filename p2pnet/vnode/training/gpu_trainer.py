@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from p2pnet.compute.backends.backend import Backend, TokenLosses
-from p2pnet.compute.backends.choice import choose_backend, has_fast_float16
+from p2pnet.compute.backends.choice import choose_backend
 from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.backends.gpu.captured import GraphCache
 from p2pnet.compute.joined_packs import JoinedPack, Samples, groups_of
@@ -41,11 +41,9 @@ def backend_for(graph: CompiledGraph, frozen: StageRunner) -> Backend | None:
     """The backend for a `GpuTrainer`, after a check; None if a `LocalTrainer` must train.
 
     Args:
-        graph: of an inner loop.
+        graph: of a packed network's inner loop.
         frozen: has loaded its frozen VNodes.
     """
-    if not (graph.is_packed and has_fast_float16(torch.device(frozen.device))):
-        return None
     runner = LocalTrainer(graph, {}, 0, frozen.device, frozen=frozen).runner
     # Dropout masks depend on the packs, so all machines would need the same ones.
     if runner.draws or any(graph.codec_of(node.id) in LOSSY for node in graph.nodes):

@@ -132,6 +132,10 @@ def test_shared_prefixes_are_trained_once(llama):
     assert distance(gradient(gpu_trainer(graph, states), packs), wanted) <= DISTANCE_MAX
 
 
+def with_result(generator):
+    yield (yield from generator)
+
+
 def test_an_objective_weights_the_targets(llama):
     graph, states = network(llama, "bfloat16")
     start = {vnode: states[vnode] for vnode in states if graph.is_frozen(vnode)}
@@ -139,10 +143,7 @@ def test_an_objective_weights_the_targets(llama):
     for make in (gpu_trainer, reference):
         objective = Rehearsal(samples([30, 12, 25], seed=1), Fraction(1, 2), None).at([range(5)])
         making = objective.batch(make(graph, start), samples(LENGTHS), np.arange(5), "")
-        with pytest.raises(StopIteration) as end:
-            while True:
-                next(making)
-        batch = end.value.value
+        *_, batch = with_result(making)
         gradients.append(gradient(make(graph, states), batch.micro_batches, batch.token_weights))
     assert distance(*gradients) <= DISTANCE_MAX
 
@@ -206,7 +207,6 @@ def test_the_first_path_that_passes_its_check_is_used(llama, has_working, monkey
     working = [backend_of()] * has_working
     paths = [GpuBackend(UncompiledKernels()), GpuBackend(WrongKernels()), *working]
     monkeypatch.setattr(choice, "candidates", lambda device: paths)
-    monkeypatch.setattr("p2pnet.vnode.training.gpu_trainer.has_fast_float16", lambda device: True)
     frozen = LocalTrainer(graph, states, 0, DEVICE).runner
     assert backend_for(graph, frozen) is next(iter(working), None)
     assert "no C compiler" in caplog.messages[0]

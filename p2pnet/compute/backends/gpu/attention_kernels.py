@@ -156,7 +156,7 @@ def why_unusable(kernel: AttentionKernel, heads: Heads, device: torch.device) ->
     return "" if all(map(torch.equal, found, again)) else "it does not repeat its bits"
 
 
-@torch.enable_grad()  # type: ignore[no-untyped-call]
+@torch.enable_grad()
 def _results(kernel: AttentionKernel, heads: Heads, device: torch.device) -> list[Tensor]:
     """The output and the gradients for some samples, after which empty ones follow."""
     lengths, generator = (333, 1, 50), torch.Generator().manual_seed(0)

@@ -39,11 +39,11 @@ class CapturedPasses:
                 passes.backward()
 
     def forward(self) -> TokenLosses:
-        self._forward.replay()  # type: ignore[no-untyped-call]
+        self._forward.replay()
         return self._losses
 
     def backward(self) -> None:
-        self._backward.replay()  # type: ignore[no-untyped-call]
+        self._backward.replay()
 
 
 class _Capture:

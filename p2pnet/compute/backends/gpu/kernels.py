@@ -159,7 +159,7 @@ class Kernels:
             return found.copy_(x) if factor is None else torch.mul(x, factor, out=found)
         cos, sin = angles if factor is None else (each * factor for each in angles)
         half = cos.shape[-1]
-        first, second, rest = x.split([half, half, x.shape[-1] - 2 * half], -1)
+        first, second, rest = torch.split(x, [half, half, x.shape[-1] - 2 * half], -1)
         torch.addcmul(first * cos, second, sin, value=-sign, out=found[..., :half])
         torch.addcmul(second * cos, first, sin, value=sign, out=found[..., half : 2 * half])
         found[..., 2 * half :] = rest if factor is None else rest * factor

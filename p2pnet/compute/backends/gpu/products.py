@@ -31,7 +31,7 @@ class WeightNorms:
     """The Frobenius norms of weights, on the host."""
 
     def __init__(self) -> None:
-        self._norms: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._norms: Any = WeakIdKeyDictionary()
 
     def update(self, weights: Sequence[Tensor]) -> None:
         """Measures weights that have changed, and waits for the device only once."""
