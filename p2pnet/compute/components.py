@@ -14,7 +14,8 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from p2pnet.compute.devices import CPU_DEVICE, is_out_of_memory, moved, seeded
+from p2pnet.compute.devices import CPU_DEVICE, has_float64, moved, seeded
+from p2pnet.compute.gpu_failures import gpu_failure, is_out_of_memory
 from p2pnet.compute.layers.buffers import Buffers
 from p2pnet.compute.layers.frozen_weights import load_frozen, unfilled
 from p2pnet.compute.layers.input_validation import InputValidator, dtype_and_shape
@@ -102,7 +103,8 @@ class InferenceComponent:
         on_cpu |= type in _RECURRENT and self.draws
         traits = traits_of(program_of(self.config)) if "program" in self.config else None
         if traits is not None:
-            self.draws, on_cpu = traits.draws, traits.needs_cpu
+            self.draws = traits.draws
+            on_cpu = traits.needs_cpu or (traits.needs_float64 and not has_float64(device))
         self._draws_in_eval = traits is not None and traits.draws_in_eval
         self.device = CPU_DEVICE if on_cpu else torch.device(device)
         self.kernels = kernels and self.device.type == "cpu"
@@ -137,7 +139,7 @@ class InferenceComponent:
 
         Raises:
             MalformedError: inputs that the component does not support.
-            ResourceError: not enough memory.
+            ResourceError: not enough memory, or the GPU has failed.
         """
         if torch.is_grad_enabled():
             with torch.no_grad():
@@ -243,6 +245,8 @@ class InferenceComponent:
             return ResourceError(
                 f"there is not enough memory for {self.vnode}: use smaller batches"
             )
+        if failure := gpu_failure(error, str(self.device)):
+            return failure
         if isinstance(error, ProgramError):
             return MalformedError(f"{self.vnode} {error}")
         if "program" in self.config and _NOT_DETERMINISTIC not in str(error):

@@ -19,6 +19,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from p2pnet.base.units import CUDA, MPS
+from p2pnet.compute.gpu_failures import is_out_of_memory as is_out_of_memory
 from p2pnet.hops.tensors import Array
 
 CPU_DEVICE = torch.device("cpu")
@@ -31,6 +32,11 @@ def is_deterministic(name: str) -> bool:
 
     On Apple's GPUs, torch has no deterministic sums by index, which every language model needs.
     """
+    return name != MPS
+
+
+def has_float64(name: str) -> bool:
+    """Whether a device can compute in double precision."""
     return name != MPS
 
 
@@ -74,15 +80,6 @@ def model_of(name: str) -> str:
     return f"{chip}, macOS {platform.mac_ver()[0]}"
 
 
-def is_out_of_memory(error: BaseException | None) -> bool:
-    """Whether a GPU's memory has run out, according to an error or its causes."""
-    if error is None:
-        return False
-    # Only CUDA's allocator has an exception type for it.
-    is_said = any(text in str(error) for text in ("out of memory", "_STATUS_ALLOC_FAILED"))
-    return (isinstance(error, RuntimeError) and is_said) or is_out_of_memory(error.__context__)
-
-
 def copied(array: Array) -> Tensor:
     """A copy of an array of a state, in torch."""
     if array.dtype == np.uint16:  # numpy has no bfloat16
@@ -120,7 +117,20 @@ class _MasksFromCpu(TorchDispatchMode):  # type: ignore[no-untyped-call]
             x, kept = args[0], 1 - args[1]
             mask = _mask(x, kept).to(x.device)
             return x * (mask / kept), mask.bool()
+        if func is _aten._scaled_dot_product_attention_math_for_mps.default:
+            with self:
+                return _attention_with_dropout(*args, **(kwargs or {}))
         return func(*args, **(kwargs or {}))
+
+
+def _attention_with_dropout(
+    query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None = None, *rest: Any, **named: Any
+) -> Any:
+    """Replaces Apple's kernel for attention without gradients, which ignores or refuses dropout."""
+    if mask is not None and mask.dtype == torch.bool:
+        mask = torch.where(mask, 0.0, -torch.inf)
+    math = _aten._scaled_dot_product_attention_math.default
+    return math.decompose(query, key, value, mask, *rest, **named)
 
 
 def _mask(like: Tensor, kept: float = 0.5) -> Tensor:

@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,6 +29,13 @@ from typing import Any, TypeVar
 from p2pnet.base import clock
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.units import CPU, GPU_ENVIRONMENT
+from p2pnet.compute.gpu_failures import (
+    GpuError,
+    blaming,
+    gpu_failure,
+    is_out_of_memory,
+    named_failure,
+)
 from p2pnet.compute.parallel import BORROW, JOIN
 from p2pnet.compute.preemption import ANTICIPATION_S, IS_URGENT, PAUSE, PreemptionBudget
 from p2pnet.errors import CancelledByUs, ResourceError
@@ -74,8 +81,8 @@ class ComputePool:
             machines must agree on it to reproduce a run exactly. torch starts no other threads
             on the CPU: a backward pass runs in the worker that calls it.
         queue_max: how many functions may wait or run at a time.
-        device: torch's name of the node's GPU, or else of the CPU. When a GPU's memory runs out,
-            it becomes the CPU.
+        device: torch's name of the node's GPU, or else of the CPU. When a GPU fails or its memory
+            runs out, it becomes the CPU.
         cpus: how many CPUs it may use on average. If this is less than `threads`, the thread
             pauses after each function to stay within that share.
         before_computing: called in the worker before each function, once torch is imported.
@@ -102,6 +109,7 @@ class ComputePool:
     gpu_dropped: Callable[[], None] | None = None
     cores = workers = 1
     preempted_at = -math.inf
+    _failed_gpu = ""
 
     def __init__(
         self,
@@ -159,37 +167,35 @@ class ComputePool:
 
         Raises:
             ResourceError: the queue is full.
+            GpuError: the GPU has failed or is full, and the node now uses its CPU.
             CancelledByUs: the thread was closed.
         """
-        job = _Job(partial(fn, *args), is_urgent=IS_URGENT.get())
-        try:
-            result: T = await (self._preempt_for(job) if job.is_urgent else self._submit(job))
-        except (RuntimeError, ResourceError) as error:
-            if self.device != CPU and await self._has_fallen_back(error):
-                raise ResourceError(
-                    "this peer's GPU is out of memory: it now uses the CPU"
-                ) from None
-            raise
+        result: T = await self._run_job(_Job(partial(fn, *args), is_urgent=IS_URGENT.get()))
         return result
 
-    async def _has_fallen_back(self, error: Exception) -> bool:
-        """Switches to the CPU if the GPU's memory has run out."""
-        if "torch" not in sys.modules:
-            return False
-        from p2pnet.compute.devices import is_out_of_memory
+    async def _run_job(self, job: _Job) -> Any:
+        """Runs a job, and switches to the CPU if the GPU fails in it."""
+        # Work for a GPU that has failed may still be queued, or follow.
+        if (gpu := self._failed_gpu or self.device) != CPU:
+            job.call = partial(_watching_gpu, job.call, gpu, is_dropped=bool(self._failed_gpu))
+        try:
+            return await (self._preempt_for(job) if job.is_urgent else self._submit(job))
+        except GpuError as error:
+            if self.device != CPU:
+                await self._fall_back(error)
+            raise
 
-        if not is_out_of_memory(error):
-            return False
-        logger.warning(
-            "%s has run out of memory, so this node computes on the CPU until it restarts: "
-            "close programs that use the GPU, or lower --memory",
-            self.device,
-        )
-        self.device, self.devices = CPU, (CPU,)
+    async def _fall_back(self, error: GpuError) -> None:
+        if is_out_of_memory(error):
+            advice = "close programs that use the GPU, or lower --memory"
+        else:
+            advice = "restart it to use the GPU again"
+        cause = str(error)  # a log record must not keep the traceback's tensors on the GPU
+        logger.warning("%s, so this node computes on the CPU until it restarts: %s", cause, advice)
+        self._failed_gpu, self.device, self.devices = self.device, CPU, (CPU,)
         if self.gpu_dropped is not None:
             self.gpu_dropped()
         await self.ensure_fingerprint()
-        return True
 
     async def run_for(self, owner: object, fn: Callable[..., T], *args: Any, width: int = 1) -> T:
         """Like `run`, but calls for other owners may run at the same time.
@@ -200,7 +206,7 @@ class ComputePool:
         """
         if self.workers == 1 or getattr(owner, "device", CPU) != CPU:
             return await self.run(fn, *args)
-        result: T = await self._submit(_Job(partial(fn, *args), owner, width))
+        result: T = await self._run_job(_Job(partial(fn, *args), owner, width))
         return result
 
     async def _preempt_for(self, job: _Job) -> Any:
@@ -274,7 +280,8 @@ class ComputePool:
 
     async def warm(self) -> None:
         """Imports torch ahead of its first use, which takes a second or more."""
-        await self.ensure_fingerprint()
+        with suppress(GpuError):  # the CPU is warm then
+            await self.ensure_fingerprint()
 
     async def ensure_fingerprint(self) -> None:
         """Computes the rounding fingerprint of each device, unless it is known."""
@@ -297,7 +304,8 @@ class ComputePool:
 
     async def release_gpu_memory(self, device: str) -> None:
         """Gives the memory that no network uses any more back to other programs."""
-        await self.run(_release_gpu_memory, device)
+        with suppress(GpuError):  # a lost GPU has none to give back
+            await self.run(_release_gpu_memory, device)
 
     def refuse_if_paused(self) -> None:
         """Raises ResourceError while this node is paused."""
@@ -463,14 +471,28 @@ class ComputePool:
         torch.get_num_threads()  # at its first use, torch gives a thread the last number set
         torch.set_num_threads(self.threads)
         torch.set_grad_enabled(True)
-        if self.device != CPU:
+        if (device := self.device) != CPU:
             from p2pnet.compute.devices import select
 
-            select(self.device)
+            with blaming(device):
+                select(device)
         self._ready.add(threading.get_ident())
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads
         )
+
+
+def _watching_gpu(call: Callable[[], T], gpu: str, *, is_dropped: bool) -> T:
+    """Makes a call. If it fails because of the GPU, whatever it raises becomes a GpuError.
+
+    A dropped GPU may never respond again, which says nothing about later errors of the CPU.
+    """
+    try:
+        return call()
+    except Exception as error:
+        if failure := named_failure(error, gpu) if is_dropped else gpu_failure(error, gpu):
+            raise failure from error
+        raise
 
 
 def _not_cancelled(jobs: Sequence[_Job]) -> list[_Job]:
@@ -504,10 +526,12 @@ def _import_torch() -> Any:
 def _fingerprint(device: str) -> str:
     from p2pnet.vnode.fingerprint import fingerprint
 
-    return fingerprint(device)
+    with blaming(device):
+        return fingerprint(device)
 
 
 def _release_gpu_memory(device: str) -> None:
     from p2pnet.compute.devices import release_memory
 
-    release_memory(device)
+    with blaming(device):
+        release_memory(device)

@@ -15,18 +15,19 @@ import pytest
 import torch
 from community_rounds import community, quarantined, trainers
 from community_rounds import train as train_rounds
+from gpu_nodes import install_gpu
 from job_swarm import submitted
 from memory_client import MemorySession
-from memory_swarm import MemorySwarm, Node
+from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from model_families import LLAMA
 from objective_jobs import GRPO, imported, prompts
-from other_device import DEVICE, other_device
+from other_device import DEVICE
 from round_jobs import ROUNDS
 from small_network import SMALL, plain, submit, train
 
-from p2pnet.base.units import Device
 from p2pnet.client import submission
+from p2pnet.errors import MalformedError
 from p2pnet.language.checkpoints.random_weights import RandomWeights
 from p2pnet.language.import_export import States, network_of
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop
@@ -61,22 +62,8 @@ def releases(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.fixture
 def add_gpu(monkeypatch: pytest.MonkeyPatch, releases: list[int]) -> Callable[..., ComputePool]:
-    async def submit_job(job: Any) -> Any:
-        await asyncio.sleep(0)
-        with other_device():
-            return job.call()
-
-    def add(node: Node, *, is_auto: bool = True, **fields: Any) -> ComputePool:
-        compute: Any = node.host.compute
-        compute.device, compute._submit = DEVICE, submit_job
-        compute.run, compute.warm = ComputePool.run.__get__(compute), compute.ensure_fingerprint
-        compute.devices = (DEVICE,)
-        limits = dict.fromkeys(("memory_bytes", "ram_bytes"), node.host._memory.limit_bytes)
-        node.host.use_gpu(Device(DEVICE, **(limits | fields)), with_cpu=is_auto)
-        return node.host.compute
-
     monkeypatch.setattr(fingerprint, "model_of", lambda _: "a stand-in")
-    return add
+    return install_gpu
 
 
 def run_out_of_memory(monkeypatch: pytest.MonkeyPatch, products: int) -> None:
@@ -111,7 +98,7 @@ async def test_a_host_whose_gpu_runs_out_of_memory_continues_on_the_cpu(
         assert swarm["a"].host._memory.limit_bytes == 1 << 24
     assert (compute.device, trained.digest) == ("cpu", plain(6)[0])
     assert len(trained.recoveries) == 1
-    assert sum("has run out of memory" in message for message in caplog.messages) == 1
+    assert sum("has run out of memory, so" in message for message in caplog.messages) == 1
 
 
 async def test_a_volunteer_counts_with_its_gpu_and_after_it_is_full(
@@ -158,6 +145,22 @@ async def test_auto_decodes_on_the_faster_device(
         runner = await node.host._hosted.present()[0].ready()
         components = [runner.component(vnode) for vnode in graph.vnodes()]
         assert {(each.device.type, each.kernels) for each in components} == {(used, used == "cpu")}
+
+
+async def test_auto_decodes_on_the_cpu_what_the_gpu_refuses(
+    tmp_path: Path, add_gpu: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def timed(decoder: Decoder) -> float:
+        if decoder._runner.device == DEVICE:
+            raise MalformedError("its kernel cannot take this shape")
+        return 1.0
+
+    monkeypatch.setattr(Decoder, "do_time_decode", timed)
+    async with imported(tmp_path) as (swarm, base):
+        add_gpu(node := swarm["a"])
+        node.host.drop_all()
+        assert [piece async for piece in base.chat("Hi", tokens=2, temperature=0)]
+        assert (await node.host._hosted.present()[0].ready()).device == "cpu"
 
 
 @pytest.mark.parametrize("faster", ["cpu", DEVICE])

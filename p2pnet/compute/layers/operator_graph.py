@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -15,6 +15,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from p2pnet.base.core import keep_latest
 from p2pnet.compute.devices import moved
 from p2pnet.compute.layers.operator_costs import CostMeter, check_recurrent
+from p2pnet.compute.layers.recurrent import differentiable
 from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.functions import unpack_constant
 from p2pnet.graph.catalogue.operator_graphs import (
@@ -39,6 +40,9 @@ from p2pnet.graph.catalogue.shapes import ShapeError
 COST_FACTOR, COST_SLACK = 2, 1 << 20
 _PLANS_KEPT = 32
 _META = torch.device("meta")
+# On a GPU these are cuDNN's, which draws dropout masks that no other host can repeat.
+_RECURRENT = ("lstm.input", "gru.input", "rnn_relu.input", "rnn_tanh.input")
+_DOUBLE_PRECISION = ("float64", "complex128")
 
 
 class ProgramError(ValueError):
@@ -123,6 +127,7 @@ class Traits:
     draws_in_eval: bool
     has_modes: bool
     needs_cpu: bool
+    needs_float64: bool
 
 
 def traits_of(program: Program) -> Traits:
@@ -133,8 +138,22 @@ def traits_of(program: Program) -> Traits:
         draws=any(draws(step.operator, step.arguments) for step in steps),
         draws_in_eval=any(draws(step.operator, step.arguments) for step in in_eval),
         has_modes=bool(program.updates) or any(by_mode),
-        needs_cpu=any(step.operator in CPU_ONLY or step.operator in RANDOM for step in steps),
+        needs_cpu=any(map(_needs_cpu, steps)),
+        needs_float64=any(dtype in _DOUBLE_PRECISION for dtype in _dtypes(program)),
     )
+
+
+def _needs_cpu(step: Step) -> bool:
+    if step.operator in _RECURRENT:
+        return draws(step.operator, step.arguments)
+    return step.operator in CPU_ONLY or step.operator in RANDOM
+
+
+def _dtypes(program: Program) -> set[str]:
+    """The dtypes that a program declares, or converts to."""
+    arguments = (leaf for step in program.steps for leaf in leaves(step.arguments))
+    declared = {each.dtype for each in (*program.inputs, *program.tensors)}
+    return declared | {each.name for each in arguments if isinstance(each, DType)}
 
 
 def constant_of(constant: Declared) -> Tensor:
@@ -249,7 +268,14 @@ def _function(operator: str) -> tuple[Callable[..., Any], bool]:
     function = overload_of(operator)
     if operator in IN_PLACE:
         return lambda self, **rest: function(self.clone(), **rest), False
+    if operator in _RECURRENT:
+        return partial(_recurrent, function), False
     return function, any(argument.name == "device" for argument in function._schema.arguments)
+
+
+def _recurrent(function: Callable[..., Any], **arguments: Any) -> Any:
+    with differentiable(arguments["input"], is_training=arguments["train"]):
+        return function(**arguments)
 
 
 def _results(given: object) -> list[Any]:

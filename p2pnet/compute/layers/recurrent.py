@@ -11,10 +11,13 @@ from torch import Tensor, nn
 
 
 @contextmanager
-def _differentiable(module: nn.Module) -> Iterator[None]:
+def differentiable(x: Tensor, *, is_training: bool) -> Iterator[None]:
     """Disables cuDNN if gradients are needed in eval mode, where it has no backward pass."""
-    enabled = torch.backends.cudnn.enabled
-    torch.backends.cudnn.enabled = enabled and (module.training or not torch.is_grad_enabled())
+    # The setting is the whole process's, and several workers compute on the CPU at once.
+    if x.is_cpu or is_training or not torch.is_grad_enabled():
+        yield
+        return
+    enabled, torch.backends.cudnn.enabled = torch.backends.cudnn.enabled, False
     try:
         yield
     finally:
@@ -28,7 +31,7 @@ class LSTM(nn.LSTM):
         super().__init__(**config, batch_first=True)
 
     def forward(self, x: Tensor) -> Tensor:  # type: ignore[override]
-        with _differentiable(self):
+        with differentiable(x, is_training=self.training):
             return super().forward(x)[0]
 
 
@@ -39,5 +42,5 @@ class GRU(nn.GRU):
         super().__init__(**config, batch_first=True)
 
     def forward(self, x: Tensor) -> Tensor:  # type: ignore[override]
-        with _differentiable(self):
+        with differentiable(x, is_training=self.training):
             return super().forward(x)[0]

@@ -240,7 +240,7 @@ class Host:
     def _gpu_dropped(self) -> None:
         """Drops all networks. Their orchestrators and callers have them loaded again."""
         self.drop_all()
-        self._end_work("this peer's GPU is out of memory")
+        self._end_work("this peer's GPU has failed or is full")
         self._memory.limit_bytes = self._memory.limit_on(CPU)
 
     def _end_work(self, why: str) -> None:

@@ -186,8 +186,8 @@ class LoadedVNodes:
             await self._load(runner, vnodes)
             try:
                 seconds.append(await compute.run(runner.decoder.do_time_decode))
-            except MalformedError:  # these layers do not take single tokens
-                return False
+            except MalformedError:  # these layers do not take single tokens on that device
+                return device != CPU
         if is_faster := seconds[0] < seconds[1]:
             logger.info("%s decodes faster on this machine's CPU than on its GPU", graph.name)
         return is_faster

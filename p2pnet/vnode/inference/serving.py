@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.base.units import format_size
+from p2pnet.compute.gpu_failures import GpuError
 from p2pnet.compute.preemption import urgent
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
 from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
@@ -259,6 +260,8 @@ class Serving:
             await self._load_last(history, served)
             if self.loaded is not None and served.running is not None:
                 await self.loaded(history, served.running.net)
+        except GpuError:
+            pass  # the node has dropped all networks, and the next request loads this on the CPU
         except P2PNetError as error:
             served.problem = refused(error)
             if served.running is not None and served.problem.code != CLOSED:

@@ -19,7 +19,7 @@ from component_cases import (
     make_component,
     run_step,
 )
-from other_device import DEVICE, CudaWouldFail, other_device
+from other_device import DEVICE, CudaWouldFail, apples_rules, other_device
 from torch import Tensor
 
 from p2pnet.compute.devices import select
@@ -90,6 +90,27 @@ def test_dropout_has_the_masks_of_the_cpu(type: str) -> None:
     config = {"p" if type in ("Dropout", "StochasticDepth") else "dropout": 0.4}
     inputs = [torch.cat([each] * 8) for each in inputs_for(type)]
     check_same(lambda device: run_step(make_component(type, device=device, **config), inputs))
+
+
+@pytest.mark.parametrize(
+    ("type", "config"),
+    [
+        ("MultiheadAttention", {"need_weights": False}),
+        ("ScaledDotProductAttention", {"causal": True}),
+        ("ScaledDotProductAttention", {"mask": "where"}),
+    ],
+)
+def test_frozen_attention_has_dropout_on_apples_gpus(type: str, config: dict[str, Any]) -> None:
+    def output(device: str) -> Sequence[Tensor]:
+        component = make_component(type, device=device, dropout=0.4, **config)
+        component.module.requires_grad_(False)
+        return component.forward(0, inputs, [False] * len(inputs))[:1]
+
+    inputs = inputs_for(type)
+    if "mask" in config:
+        inputs.append(torch.ones(3, inputs[0].shape[-2], inputs[1].shape[-2]).tril())
+    with apples_rules():
+        check_same(output)
 
 
 @pytest.mark.parametrize("optimizer", ["AdamW", "Muon"])

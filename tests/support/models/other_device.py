@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 from unittest import mock
 
@@ -47,6 +48,56 @@ class CudaWouldFail(AssertionError):
     """Not a RuntimeError, which components would report as bad input."""
 
 
+# What torch raises when a card fails, and whether all later calls then fail too.
+_CUDA_ERROR: type[Exception] = getattr(torch, "AcceleratorError", RuntimeError)  # since torch 2.8
+FAULTS: dict[str, tuple[type[Exception], str, bool]] = {
+    "lost": (_CUDA_ERROR, "CUDA error: unspecified launch failure", True),
+    "full": (torch.OutOfMemoryError, "CUDA out of memory. Tried to allocate 2.00 MiB", False),
+    "lost, in other words": (RuntimeError, "the device has been removed", True),
+    "library": (RuntimeError, "cuDNN error: CUDNN_STATUS_EXECUTION_FAILED", False),
+}
+
+
+@dataclass
+class Fault:
+    """Makes the call with the number `at`, from 0, fail in a way that `FAULTS` names."""
+
+    kind: str = "lost"
+    at: int | None = None
+    calls: int = 0
+
+    @property
+    def has_struck(self) -> bool:
+        return self.at is not None and self.calls > self.at
+
+    def call(self) -> None:
+        """Counts a call that needs the card, and raises its error."""
+        error, message, is_lasting = FAULTS[self.kind]
+        fails = self.calls == self.at or (is_lasting and self.has_struck)
+        self.calls += 1
+        if fails:
+            raise error(message)
+
+
+_faults: list[Fault] = []
+
+
+@contextmanager
+def failing(fault: Fault) -> Iterator[Fault]:
+    """Meanwhile, the stand-in has this fault."""
+    _faults.append(fault)
+    try:
+        yield fault
+    finally:
+        _faults.remove(fault)
+
+
+def use_card() -> None:
+    """Stands for any call that fails if the card does."""
+    for fault in _faults:
+        fault.call()
+
+
 class OnDevice(Tensor):
     """A tensor on the stand-in device; `held` has its values."""
 
@@ -77,6 +128,8 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     is_used = any(isinstance(tensor, OnDevice) for tensor in tensors)
     if not is_used and kwargs.get("device") != _DEVICE:
         return func(*args, **kwargs)
+    if not func.is_view:
+        use_card()
     name = func.overloadpacket.__name__
     may_mix = name in ("copy_", "index") or "index_put" in name
     if (
@@ -146,10 +199,15 @@ class _Functions(TorchFunctionMode):
             if kwargs.get("enable_gqa"):
                 raise CudaWouldFail("in float32, only the math kernel takes enable_gqa")
             if func in (torch.lstm, torch.gru):
-                is_training, has_backward = args[6], torch.is_grad_enabled()
-                if has_backward and not is_training and torch.backends.cudnn.enabled:
-                    raise CudaWouldFail("cudnn RNN backward can only be called in training mode")
+                _check_cudnn(is_training=args[6])
+        if "has_biases" in kwargs and isinstance(kwargs["input"], OnDevice):  # in an operator graph
+            _check_cudnn(is_training=kwargs["train"])
         return func(*args, **kwargs)
+
+
+def _check_cudnn(*, is_training: bool) -> None:
+    if torch.is_grad_enabled() and not is_training and torch.backends.cudnn.enabled:
+        raise CudaWouldFail("cudnn RNN backward can only be called in training mode")
 
 
 @contextmanager
@@ -169,9 +227,22 @@ def other_device() -> Iterator[None]:
 def apples_rules() -> Iterator[None]:
     """Makes the stand-in an Apple GPU, whose last bits differ each time.
 
-    As in torch 2.13, its sums by index raise an error if deterministic algorithms are demanded.
+    As in torch 2.13, its sums by index raise an error if deterministic algorithms are demanded,
+    and attention that needs no gradients uses a kernel without dropout (pytorch 184126).
     """
-    rng = np.random.default_rng(0)
+    rng, usual_attention = np.random.default_rng(0), F.scaled_dot_product_attention
+
+    def attention(query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> Any:
+        has_gradients = torch.is_grad_enabled() and any(
+            each.requires_grad for each in (query, key, value)
+        )
+        if has_gradients or not isinstance(query, OnDevice) or not (len(args) > 1 and args[1]):
+            return usual_attention(query, key, value, *args, **kwargs)
+        kernel = _aten._scaled_dot_product_attention_math_for_mps
+        return kernel(query, key, value, *args, scale=kwargs.get("scale"))[0]
+
+    def refuse_dropout(*args: Any, **kwargs: Any) -> Any:
+        raise NotImplementedError("scaled_dot_product_attention for MPS does not support dropout")
 
     def index_add(*args: Any, **kwargs: Any) -> Any:
         if torch.are_deterministic_algorithms_enabled():
@@ -183,6 +254,8 @@ def apples_rules() -> Iterator[None]:
 
     with (
         mock.patch.object(devices, "MPS", DEVICE),
+        mock.patch.object(F, "scaled_dot_product_attention", attention),
         mock.patch.dict(_KERNELS, index_add=index_add, mm=multiply),
+        mock.patch.dict(_KERNELS, _scaled_dot_product_attention_math_for_mps=refuse_dropout),
     ):
         yield
