@@ -42,9 +42,9 @@ def install_command(package: str, *, reinstall: bool = False) -> str:
 
 
 def torch_command(backend: str) -> str:
-    """The shell command that replaces torch by its build for `backend`, such as cu126 or auto."""
+    """The shell command that replaces torch by its build for `backend`, such as cu126 or cpu."""
     requirements = _requirements_for("torch")
-    if _uses_uv() or backend == "auto":  # pip cannot detect the hardware
+    if _uses_uv():
         flags = ["--torch-backend", backend, "--reinstall-package", "torch"]
         return _uv_install(*flags, *requirements)
     index = f"{_TORCH_INDEX}/{backend}"

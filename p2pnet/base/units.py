@@ -128,6 +128,7 @@ class Device:
         name, title: torch's name ("cpu", "cuda:0"), and the one for display.
         memory_bytes: the GPU's free memory.
         gflops: its speed in fp32 GFLOP/s.
+        shares_memory: it has no memory of its own, and uses the main memory.
         ram_bytes: the main memory that the node contributes beside it.
         is_slow: the CPU is faster, so the GPU only gets networks that exceed `ram_bytes`.
     """
@@ -136,6 +137,7 @@ class Device:
     title: str = CPU
     memory_bytes: int = 0
     gflops: float = 0.0
+    shares_memory: bool = False
     ram_bytes: int = 0
     is_slow: bool = False
 

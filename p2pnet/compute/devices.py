@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
+import psutil
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -60,9 +61,27 @@ def _cap_allocator(device: torch.device) -> None:
     NVIDIA's driver for Windows would otherwise spill into the main memory, which is much slower,
     instead of raising the error that moves the work to the CPU.
     """
-    free, total = torch.cuda.mem_get_info(device)
-    usable = free + torch.cuda.memory_reserved(device)
+    _, total = torch.cuda.mem_get_info(device)
+    usable = free_bytes(str(device)) + torch.cuda.memory_reserved(device)
     torch.cuda.set_per_process_memory_fraction(min(1.0, usable / total), device)
+
+
+def shares_memory(name: str) -> bool:
+    """Whether a GPU uses the main memory, like Apple's, a DGX Spark or a Strix Halo."""
+    if torch.device(name).type == CUDA:
+        return bool(torch.cuda.get_device_properties(name).is_integrated)
+    return name == MPS
+
+
+def free_bytes(name: str) -> int:
+    """The memory that a GPU can still give to this process."""
+    module = torch.get_device_module(name)
+    if name == MPS:
+        return int(module.recommended_max_memory())
+    free, total = module.mem_get_info(name)
+    if shares_memory(name):  # its driver counts the page cache as used, or some memory twice
+        free = psutil.virtual_memory().available
+    return int(min(free, total))
 
 
 def release_memory(name: str) -> None:

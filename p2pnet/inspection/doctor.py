@@ -29,6 +29,7 @@ from p2pnet.net.network import NotAdmittedError
 from p2pnet.node import torch_check
 from p2pnet.node.cgroups import own_limits
 from p2pnet.node.clock_check import ClockReport, compare, read_clocks
+from p2pnet.node.gpu_diagnosis import fitting_build
 from p2pnet.node.hardware import choose_device, find_devices, local_capabilities
 from p2pnet.node.nat.dial_back import accepts
 from p2pnet.platforms import system
@@ -187,8 +188,7 @@ def _device() -> Finding:
         return Finding("device", "a light install cannot compute", how_to_complete())
     if error := torch_check.import_error(thorough=True):
         if not (advice := torch_check.windows_advice(error)):
-            backend = "auto" if len(find_devices()) > 1 else CPU
-            advice = f"run `{torch_command(backend)}`"
+            advice = f"run `{torch_command(fitting_build())}`"
         return Finding("device", f"torch cannot be loaded ({error})", advice, fatal=True)
     # This warns of a GPU that cannot be used.
     device = trio.run(choose_device, AUTO_DEVICE, find_devices())

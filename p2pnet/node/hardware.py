@@ -29,12 +29,12 @@ from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
 from p2pnet.node.cgroups import own_limits
 from p2pnet.node.node_config import NodeConfig
+from p2pnet.node.nvidia_cards import NVIDIA_PROC, visible_cards
 from p2pnet.node.torch_check import why_cannot_compute
-from p2pnet.platforms.processes import output_of
+from p2pnet.platforms import graphics_drivers
 from p2pnet.platforms.system import read_kernel, usable_cpus
 
 CACHE_NAME = "capabilities.json"
-_NVIDIA_PROC = Path("/proc/driver/nvidia/gpus")
 
 log = logging.getLogger(__name__)
 
@@ -146,12 +146,11 @@ def usable_memory(memory_bytes: int) -> tuple[int, str]:
     return min(memory_bytes, total, limit), f"this {where} has no more"
 
 
-def find_devices(proc: Path = _NVIDIA_PROC, *, timeout_s: float = 3.0) -> tuple[str, ...]:
+def find_devices(proc: Path = NVIDIA_PROC, *, timeout_s: float = 3.0) -> tuple[str, ...]:
     """Returns "cpu", then "cuda:0 NVIDIA ..." for each GPU that is found without torch."""
     if platform.machine() == "arm64":  # only macOS calls its processor that
         return CPU, f"{MPS} Apple GPU"
-    names = ["AMD GPU"] * _has_rocm() or _devices_by_proc(proc) or _devices_by_tool(timeout_s)
-    devices = [f"cuda:{index} {name}" for index, name in enumerate(names)]
+    devices = [f"cuda:{index} {name}" for index, name in enumerate(_card_names(proc, timeout_s))]
     printable = ["".join(c for c in d if c.isprintable())[:DEVICE_CHARS_MAX] for d in devices]
     return ("cpu", *printable[: DEVICES_MAX - 1])
 
@@ -209,23 +208,20 @@ def _has_rocm() -> bool:
     return any(any(Path(folder).glob("lib/*torch_hip*")) for folder in folders)
 
 
-def _devices_by_proc(proc: Path) -> list[str]:
-    try:
-        texts = [(gpu / "information").read_text() for gpu in sorted(proc.iterdir())]
-    except OSError:
-        return []
-    return [name for text in texts for name in _values_of("Model:", text)]
+def _card_names(proc: Path, timeout_s: float) -> list[str]:
+    """Includes a card that torch cannot use yet, so that its owner is told why."""
+    if _has_rocm() and graphics_drivers.AMD_COMPUTE.exists():
+        return ["AMD GPU"]
+    if cards := visible_cards(proc, timeout_s):
+        return [card.name for card in cards]
+    if _has_rocm() or graphics_drivers.has_amd_card():
+        return ["AMD GPU"]
+    return ["NVIDIA GPU"] if graphics_drivers.has_nvidia_card_without_driver() else []
 
 
 def _values_of(key: str, text: str) -> list[str]:
     """Returns the values of the "key: value" lines that start with `key`."""
     return [line.partition(":")[2].strip() for line in text.splitlines() if line.startswith(key)]
-
-
-def _devices_by_tool(timeout_s: float) -> list[str]:
-    listed = output_of(["nvidia-smi", "-L"], timeout_s)  # without an answer, no GPU is usable
-    lines = [line for line in listed.splitlines() if line.startswith("GPU ")]
-    return [line.partition(": ")[2].partition(" (UUID")[0] for line in lines]
 
 
 def _checked(gflops: object) -> float:
@@ -284,7 +280,7 @@ async def choose_device(
 
 def _contributed_gpu_bytes(gpu: Device, wanted_bytes: int | None) -> int:
     """How much of a GPU's memory a node contributes with this `--memory`."""
-    if gpu.name == MPS:  # Apple's GPUs use the main memory
+    if gpu.shares_memory:
         return min(gpu.memory_bytes, gpu.ram_bytes)
     return gpu.memory_bytes if wanted_bytes is None else min(gpu.memory_bytes, wanted_bytes)
 
@@ -300,12 +296,16 @@ async def _probe_gpu(name: str, timeout_s: float) -> Device:
     try:
         result = await _measure(timeout_s, GPU_ENVIRONMENT, "vnode.gpu_probe", name)
         if "error" in result:
-            why = str(result["error"])
+            why, advice = str(result["error"]), result.get("advice")
             if backend := result.get("backend"):
-                why += f"; to use it, run `{torch_command(backend)}`"
-            raise ResourceError(why)
+                advice = f"run `{torch_command(backend)}`"
+            raise ResourceError(f"{why}; to use it, {advice}" if advice else why)
         return Device(
-            name, str(result["title"]), int(result["memory_bytes"]), float(result["gflops"])
+            name,
+            str(result["title"]),
+            int(result["memory_bytes"]),
+            float(result["gflops"]),
+            bool(result["shares_memory"]),
         )
     except trio.TooSlowError:
         raise ResourceError(f"checking {name} with torch took over {timeout_s:g} s") from None

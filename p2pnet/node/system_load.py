@@ -14,10 +14,11 @@ from p2pnet.gossip.gossip_events import Member
 from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
+from p2pnet.node.nvidia_cards import visible_card
 from p2pnet.platforms import priorities, system
 from p2pnet.platforms.gpu_counters import GpuCounters
+from p2pnet.platforms.graphics_drivers import nvidia_smi
 from p2pnet.platforms.power import MeteredCheck, is_on_battery
-from p2pnet.platforms.processes import output_of
 
 GPU_LOAD_TIMEOUT_S = 3.0
 
@@ -70,11 +71,11 @@ def _hosts_elsewhere(member: Member) -> bool:
 def _gpu_load(device: str) -> float:
     """The share of an NVIDIA GPU that other programs use; 0 if its driver does not say."""
     kind, _, index = device.partition(":")
-    if kind != CUDA:
+    if kind != CUDA or (card := visible_card(int(index))) is None:
         return 0.0
-    command = ["nvidia-smi", "pmon", "-i", index, "-c", "1", "-s", "u"]
+    arguments = "pmon", "-i", str(card.index), "-c", "1", "-s", "u"
     percent = 0
-    for line in output_of(command, GPU_LOAD_TIMEOUT_S).splitlines():
+    for line in nvidia_smi(*arguments, timeout_s=GPU_LOAD_TIMEOUT_S).splitlines():
         match line.split():  # gpu, pid, type, sm %, and more; "-" stands for an unknown value
             case [_, pid, _, used, *_] if pid.isdecimal() and used.isdecimal():
                 # In a container, this process may be listed under the id that it has outside.

@@ -1,4 +1,4 @@
-"""A program that tests a GPU, and prints {"title", "memory_bytes", "gflops"} or {"error"} as JSON.
+"""A program that tests a GPU, and prints its `Device` or a `Diagnosis` as JSON.
 
     python -m p2pnet.vnode.gpu_probe cuda:0
 
@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import json
 import sys
+import warnings
+from dataclasses import asdict
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pnet.base.units import CPU, CUDA, MPS
+from p2pnet.base.units import CPU, MPS
 from p2pnet.compute import devices
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.settings import TARGET
+from p2pnet.node.gpu_diagnosis import Diagnosis, TorchBuild, why_no_cards, why_unusable
 from p2pnet.node.measure_flops import SECONDS, best_gflops
+from p2pnet.vnode.fingerprint import fingerprint
 from p2pnet.vnode.training.component import Component
 
 SIZE = 4096  # of the matrices whose product is timed
@@ -38,20 +42,15 @@ _LAYERS: tuple[tuple[str, dict[str, object], str], ...] = (
 
 
 def probe(name: str, seconds: float = SECONDS) -> dict[str, Any]:
-    """Tests and measures a GPU; returns `error` if it cannot be used.
-
-    If another build of torch would help, `backend` names it, as in uv's `--torch-backend`.
-    """
+    """Tests and measures a GPU. If it cannot be used, the result has an `error`."""
     device = torch.device(name)
-    if why := _why_missing(device):
-        is_wrong_build = device.type == CUDA and not torch.backends.cuda.is_built()  # type: ignore[no-untyped-call]
-        return {"error": why, "backend": "auto" if is_wrong_build else ""}
+    if diagnosis := _why_missing(device):
+        return asdict(diagnosis)
     try:
         devices.select(name)
-        module = torch.get_device_module(device)
-        free = module.recommended_max_memory() if name == MPS else module.mem_get_info(device)[0]
+        free = devices.free_bytes(name)
         if why := self_test(name):
-            return {"error": f"{name} fails its self-test: {why}"}
+            return asdict(Diagnosis(f"{name} fails its self-test: {why}"))
         matrix = torch.full((SIZE, SIZE), 0.5, device=device)
 
         def multiply() -> None:
@@ -61,32 +60,38 @@ def probe(name: str, seconds: float = SECONDS) -> dict[str, Any]:
         gflops = best_gflops(multiply, SIZE, seconds)
     except (RuntimeError, P2PNetError) as error:  # in use, too old for this torch, ...
         why = str(error.__context__ or error).partition("\n")[0]
-        backend = _backend_for(device) if "no kernel image" in why else ""
-        return {"error": f"{name} cannot be used: {why}", "backend": backend}
-    title = f"{name} {devices.model_of(name)}"
-    memory_bytes = max(0, min(int(MEMORY_SHARE * free), free - SCRATCH_BYTES))
-    return {"title": title, "memory_bytes": memory_bytes, "gflops": gflops}
+        return asdict(why_unusable(_torch_build(), name, device.index or 0, why))
+    return {
+        "title": f"{name} {devices.model_of(name)}",
+        "memory_bytes": max(0, min(int(MEMORY_SHARE * free), free - SCRATCH_BYTES)),
+        "gflops": gflops,
+        "shares_memory": devices.shares_memory(name),
+    }
 
 
-def _backend_for(device: torch.device) -> str:
-    """The build for an NVIDIA card that this torch has no code for."""
-    is_before_turing = torch.cuda.get_device_capability(device) < (7, 5)  # such as a GTX 1080
-    return "cu126" if is_before_turing else "auto"
+def _torch_build() -> TorchBuild:
+    return TorchBuild(torch.__version__, torch.version.cuda or "", bool(torch.version.hip))
 
 
-def _why_missing(device: torch.device) -> str:
-    if not torch.accelerator.is_available():
-        return f"this torch ({torch.__version__}) is built without GPUs, or finds no driver"
+def _why_missing(device: torch.device) -> Diagnosis | None:
+    with warnings.catch_warnings(record=True, action="always") as warned:
+        is_available = torch.accelerator.is_available()  # it only warns of the cause
+    if not is_available and device.type == MPS:
+        return Diagnosis(f"this torch ({torch.__version__}) finds no Apple GPU")
+    if not is_available:
+        warning = str(warned[0].message).partition(". ")[0][:200] if warned else ""
+        return why_no_cards(_torch_build(), warning, device.index or 0)
     kind = getattr(torch.accelerator.current_accelerator(), "type", "")
     count = torch.accelerator.device_count()
     if kind != device.type or (device.index or 0) >= count:
         there = kind if count == 1 else f"{kind}:0 to {kind}:{count - 1}"
-        return f"this machine has no {device}, only {there}"
-    return ""
+        return Diagnosis(f"this machine has no {device}, only {there}")
+    return None
 
 
 def self_test(device: str) -> str:
-    """Why others could not verify a device's training; "" if they can."""
+    """Why others could not verify a device's training; "" if they can. Raises torch's errors."""
+    fingerprint(device)  # all verified work needs it, and it needs cuDNN
     wanted, found, again = map(_gradients, (CPU, device, device))
     for gradients in (found, again):
         if not (error := float((gradients - wanted).norm() / wanted.norm())) <= ERROR_MAX:

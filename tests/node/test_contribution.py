@@ -34,6 +34,7 @@ from p2pnet.node.contribution import (
     Resume,
     ResumeRequested,
 )
+from p2pnet.node.nvidia_cards import Card
 from p2pnet.node.system_load import MachineMonitor, substitutes
 
 NOON = 12 * 60
@@ -76,7 +77,8 @@ def test_a_game_on_the_gpu_pauses_the_node_but_its_own_training_does_not(
     0  {os.getppid()}   C+G   {game}   20   -   -   a game
     0  999999999   C   50   30   -   -   outside the container
 """
-        monkeypatch.setattr("p2pnet.node.system_load.output_of", lambda *_: listed)
+        monkeypatch.setattr("p2pnet.node.system_load.visible_card", lambda _: Card(0, "A", "GPU-1"))
+        monkeypatch.setattr("p2pnet.node.system_load.nvidia_smi", lambda *_, **__: listed)
         load = MachineMonitor(list, "cuda:0")().gpu_busy
         return MachineObserved(MachineState(False, 0.0, NOON, gpu_busy=load))
 

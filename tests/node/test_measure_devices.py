@@ -29,7 +29,9 @@ from p2pnet.vnode.training import stage_runner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-GPU_FIELDS = {"title": "cuda:0 NVIDIA A", "memory_bytes": 1 << 30, "gflops": 5000.0}
+GPU_FIELDS = {
+    "title": "cuda:0 NVIDIA A", "memory_bytes": 1 << 30, "gflops": 5000.0, "shares_memory": False
+}  # fmt: skip
 
 
 @pytest.mark.parametrize("text", ["auto", "cpu", "mps", "cuda", "cuda:0", "cuda:12"])
@@ -44,6 +46,7 @@ def test_invalid_device_names_are_rejected(text: str) -> None:
 
 
 FAST, SLOW, WORKER_GFLOPS = 5000.0, 500.0, 50.0
+INTEGRATED = "cuda:1"  # it uses the main memory
 
 
 @pytest.mark.runs_on("trio")
@@ -60,6 +63,8 @@ FAST, SLOW, WORKER_GFLOPS = 5000.0, 500.0, 50.0
         ("cuda:0", 24, SLOW, {}, ("cuda:0", 16, WORKER_GFLOPS, 24)),
         ("cuda:0", 2, SLOW, {"device": "cuda"}, ("cuda:0", 1, SLOW, 2)),
         ("mps", 10, SLOW, {}, ("mps", 1, SLOW, 6)),
+        (INTEGRATED, 11, FAST, {}, (INTEGRATED, 1, FAST, 6)),
+        (INTEGRATED, 11, FAST, {"device": INTEGRATED}, (INTEGRATED, 1, FAST, 6)),
     ],
 )
 async def test_a_node_advertises_its_faster_devices_speed_and_its_larger_ones_memory(
@@ -72,7 +77,7 @@ async def test_a_node_advertises_its_faster_devices_speed_and_its_larger_ones_me
     advertised: tuple[str, int, float, int],
 ) -> None:
     """Without its GPU, this machine would advertise 16 workers and 6 GiB."""
-    probed = Device(gpu, gpu, gpu_gib << 30, gflops)
+    probed = Device(gpu, gpu, gpu_gib << 30, gflops, shares_memory=gpu in ("mps", INTEGRATED))
     ram = SimpleNamespace(total=16 << 30, available=12 << 30)
     monkeypatch.setattr("psutil.virtual_memory", lambda: ram)
     monkeypatch.setattr(hardware, "own_limits", Limits)
@@ -131,6 +136,7 @@ async def test_a_usable_gpu_is_chosen(program: Path, wanted: str, name: str) -> 
 FAILURES = {
     "it says so": ("""echo '{"error": "this torch is built without CUDA"}'""", "without CUDA"),
     "it names a build": ("""echo '{"error": "too old", "backend": "cu126"}'""", "cu126"),
+    "it has advice": ("""echo '{"error": "no", "advice": "restart"}'""", "no; to use it, restart"),
     "it crashes": ("exit 139", "checking cuda:0 with torch failed"),
     "it says nothing": (":", "checking cuda:0 with torch failed"),
     "it says something else": ("""echo '{"title": 7}'""", "checking cuda:0 with torch failed"),

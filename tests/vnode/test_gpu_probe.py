@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import other_device as stand_in
 import pytest
 import torch
+from graphics_machine import GraphicsMachine
 from other_device import DEVICE, other_device
 
 from p2pnet.compute import devices
 from p2pnet.vnode import gpu_probe
+
+
+@pytest.fixture(autouse=True)
+def hide_real_cards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    GraphicsMachine(tmp_path, monkeypatch)
 
 
 def accelerator(monkeypatch: pytest.MonkeyPatch, kind: str, count: int) -> None:
@@ -42,7 +51,7 @@ def card(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_a_good_gpu_has_a_name_memory_and_speed() -> None:
     found = gpu_probe.probe(DEVICE, seconds=0.0)
     assert found.pop("gflops") > 0
-    assert found == {"title": f"{DEVICE} A", "memory_bytes": 9 << 30}
+    assert found == {"title": f"{DEVICE} A", "memory_bytes": 9 << 30, "shares_memory": False}
 
 
 @pytest.mark.usefixtures("card")
@@ -68,22 +77,28 @@ def test_a_gpu_that_fails_is_refused(why: str, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.usefixtures("card")
-@pytest.mark.parametrize(("capability", "backend"), [((6, 1), "cu126"), ((12, 0), "auto")])
-def test_a_card_that_this_torch_has_no_code_for_names_its_build(
-    capability: tuple[int, int], backend: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def multiply(*matrices: Any) -> Any:
-        raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
+def test_a_gpu_with_an_unusable_cudnn_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    error = RuntimeError("cuDNN version incompatibility: PyTorch was compiled against 9. One")
+    monkeypatch.setattr(torch.backends.cudnn, "version", Mock(side_effect=error))
+    found = gpu_probe.probe(DEVICE)
+    assert found["error"].endswith("cuDNN version incompatibility: PyTorch was compiled against 9")
+    assert "LD_LIBRARY_PATH" in found["advice"]
 
-    monkeypatch.setitem(stand_in._KERNELS, "mm", multiply)
-    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
-    assert gpu_probe.probe(DEVICE)["backend"] == backend
+
+def test_torchs_warning_of_an_old_driver_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_available() -> bool:
+        warnings.warn("CUDA initialization: The NVIDIA driver is too old. Update", stacklevel=1)
+        return False
+
+    monkeypatch.setattr(torch.accelerator, "is_available", is_available)
+    assert gpu_probe.probe("cuda:0")["error"].startswith("NVIDIA's driver is too old")
 
 
 @pytest.mark.parametrize(
     ("kind", "count", "name", "why"),
     [
-        ("cuda", 0, "cuda:0", "is built without GPUs, or finds no driver"),
+        ("cuda", 0, "cuda:0", "no driver of NVIDIA or AMD reports a card"),
+        ("mps", 0, "mps", "finds no Apple GPU"),
         ("cuda", 1, "cuda:1", "this machine has no cuda:1, only cuda"),
         ("cuda", 3, "cuda:3", "this machine has no cuda:3, only cuda:0 to cuda:2"),
         ("mps", 1, "cuda:0", "this machine has no cuda:0, only mps"),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pnet.base.units import CPU, MPS, format_size
+from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import LONGEST, growth_bytes, ram_beside_gpu_bytes
@@ -46,8 +46,8 @@ def devices_with_room(
     growth = 0 if use is Use.ROUNDS else growth_bytes(graph, vnodes, LONGEST)
     roomy = [each for each in fitting if usage[each][each] + growth <= memory.limit_on(each)]
     fitting = roomy or fitting
-    if MPS not in devices:
+    if not memory.is_shared_with_gpu:
         return fitting
-    # Apple's GPUs use the main memory, which may have no room for a second copy of shared weights.
+    # The main memory may have no room for a second copy of shared weights.
     within_limit = [each for each in fitting if sum(usage[each].values()) <= memory.limit_bytes]
     return within_limit or fitting

@@ -223,6 +223,7 @@ class Host:
         if with_cpu:
             self.compute.devices = (CPU, gpu.name) if gpu.is_slow else (gpu.name, CPU)
         self._memory.device_limits = {gpu.name: gpu.memory_bytes, CPU: gpu.ram_bytes}
+        self._memory.is_shared_with_gpu = gpu.shares_memory
         self._memory.on_freed = self._memory_freed
 
     def _memory_freed(self, device: str) -> None:

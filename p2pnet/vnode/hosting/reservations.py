@@ -68,6 +68,7 @@ class Reservations:
     Attributes:
         pinned_bytes: the sum of the reservations that cannot be evicted. Thread-safe.
         device_limits: by device, if it has less memory than `limit_bytes`.
+        is_shared_with_gpu: the GPU uses the main memory.
         on_freed: called with a device when a reservation has left it.
     """
 
@@ -79,6 +80,7 @@ class Reservations:
         self._protected: set[_Key] = set()  # see `protect_rounds`
         self._idle: set[_Key] = set()
         self.device_limits: Mapping[str, int] = {}
+        self.is_shared_with_gpu = False
         self.on_freed: Callable[[str], None] = lambda device: None
 
     def check(self) -> None:

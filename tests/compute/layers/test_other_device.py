@@ -22,7 +22,7 @@ from component_cases import (
 from other_device import DEVICE, CudaWouldFail, apples_rules, other_device
 from torch import Tensor
 
-from p2pnet.compute.devices import select
+from p2pnet.compute.devices import free_bytes, select
 from p2pnet.compute.layers import attention
 from p2pnet.compute.state import encode_state
 from p2pnet.errors import MalformedError, ResourceError
@@ -97,7 +97,7 @@ def test_dropout_has_the_masks_of_the_cpu(type: str) -> None:
     [
         ("MultiheadAttention", {"need_weights": False}),
         ("ScaledDotProductAttention", {"causal": True}),
-        ("ScaledDotProductAttention", {"mask": "where"}),
+        ("ScaledDotProductAttention", {"mask": "where", "causal": False}),
     ],
 )
 def test_frozen_attention_has_dropout_on_apples_gpus(type: str, config: dict[str, Any]) -> None:
@@ -192,6 +192,7 @@ def torch_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
     monkeypatch.setattr(torch.accelerator, "set_device_index", lambda index: None)
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (5, 8))
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: Mock(is_integrated=0))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: 1)
     monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", Mock())
     yield
@@ -220,6 +221,24 @@ def test_cuda_allocates_no_more_than_is_free(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", cap := Mock())
     select("cuda:0")
     cap.assert_called_once_with(0.75, torch.device("cuda:0"))
+
+
+@pytest.mark.usefixtures("torch_settings")
+@pytest.mark.parametrize(
+    ("reported", "available", "free"),
+    [(1, 6, 6), (16, 4, 4), (16, 20, 8)],
+    ids=["full page cache", "counted twice", "more than it can address"],
+)
+def test_an_integrated_gpu_has_the_available_main_memory(
+    monkeypatch: pytest.MonkeyPatch, reported: int, available: int, free: int
+) -> None:
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: Mock(is_integrated=1))
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (reported, 8))
+    monkeypatch.setattr("psutil.virtual_memory", lambda: Mock(available=available))
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", cap := Mock())
+    select("cuda:0")
+    assert free_bytes("cuda:0") == free
+    cap.assert_called_once_with(min(1.0, (free + 1) / 8), torch.device("cuda:0"))
 
 
 def test_other_gpus_and_cpus_are_compared_within_a_tolerance(

@@ -65,6 +65,7 @@ def test_a_large_gpu_does_not_overfill_the_main_memory(ram_gib: float, only: str
 @pytest.mark.parametrize(("gib", "device"), [(8, "mps"), (7, "cpu")])
 def test_a_mac_holds_a_base_model_twice_only_if_it_has_room(gib: int, device: str) -> None:
     memory = machine(mps=gib, cpu=gib)
+    memory.is_shared_with_gpu = True
     load(memory, "chat", 4, BASE_MODEL, only="cpu")
     assert load(memory, "adapter", 4, BASE_MODEL) == device
 
