@@ -50,7 +50,7 @@ def probe(name: str, seconds: float = SECONDS) -> dict[str, Any]:
         devices.select(name)
         free = devices.free_bytes(name)
         if why := self_test(name):
-            return asdict(Diagnosis(f"{name} fails its self-test: {why}"))
+            return _unusable(device, why)
         matrix = torch.full((SIZE, SIZE), 0.5, device=device)
 
         def multiply() -> None:
@@ -59,14 +59,17 @@ def probe(name: str, seconds: float = SECONDS) -> dict[str, Any]:
 
         gflops = best_gflops(multiply, SIZE, seconds)
     except (RuntimeError, P2PNetError) as error:  # in use, too old for this torch, ...
-        why = str(error.__context__ or error).partition("\n")[0]
-        return asdict(why_unusable(_torch_build(), name, device.index or 0, why))
+        return _unusable(device, str(error.__context__ or error).partition("\n")[0])
     return {
         "title": f"{name} {devices.model_of(name)}",
         "memory_bytes": max(0, min(int(MEMORY_SHARE * free), free - SCRATCH_BYTES)),
         "gflops": gflops,
         "shares_memory": devices.shares_memory(name),
     }
+
+
+def _unusable(device: torch.device, why: str) -> dict[str, Any]:
+    return asdict(why_unusable(_torch_build(), str(device), device.index or 0, why))
 
 
 def _torch_build() -> TorchBuild:
@@ -90,8 +93,11 @@ def _why_missing(device: torch.device) -> Diagnosis | None:
 
 
 def self_test(device: str) -> str:
-    """Why others could not verify a device's training; "" if they can. Raises torch's errors."""
-    fingerprint(device)  # all verified work needs it, and it needs cuDNN
+    """Why others could not verify a device's training; "" if they can."""
+    try:
+        fingerprint(device)  # all verified work needs it, and it needs cuDNN
+    except RuntimeError as failure:
+        return str(failure).partition("\n")[0]
     wanted, found, again = map(_gradients, (CPU, device, device))
     for gradients in (found, again):
         if not (error := float((gradients - wanted).norm() / wanted.norm())) <= ERROR_MAX:
