@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -19,6 +20,7 @@ from p2pnet.base.asyncio_thread import AsyncioThread
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
 from p2pnet.errors import UsageError
+from p2pnet.graph.adapters import adapted_modules, adapted_modules_text, has_experts
 from p2pnet.training.continuation import adapter_to_continue
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.intake import Data, recognize, whole_dataset, with_batch_size
@@ -31,6 +33,8 @@ from p2pnet.training.fine_tuning import (
 )
 
 # The options of `train` and of `begin_job` that are no part of a job's terms.
+logger = logging.getLogger(__name__)
+
 _ATTACHED_OPTIONS = "on_step", "on_epoch", "on_notice", "callbacks", "log", "progress"
 _DETACHED_OPTIONS = ("after",)
 
@@ -136,6 +140,9 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
                 tuned = type(self)(self._client, made)
             else:
                 tuned = await base.adapter(**asdict(settings))
+            graph = await tuned.graph()
+            modules, is_mixture = adapted_modules(graph, model.paths), has_experts(graph)
+            logger.warning("%s", adapted_modules_text(graph.name, modules, is_mixture=is_mixture))
         return tuned, source, request.options_for(await tuned.graph()) | how
 
     async def export(

@@ -25,7 +25,7 @@ from p2pnet.client.release_checks import check_digest, signed_digest
 from p2pnet.client.results import Comparison, InferredTable, Reply
 from p2pnet.data.references import with_choice
 from p2pnet.errors import NotFoundError, RemoteError, UsageError
-from p2pnet.graph.adapters import Adaptation, adapters_of
+from p2pnet.graph.adapters import Adaptation, adapters_of, parse_target_modules
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.language.export.staging import check_unused
 from p2pnet.language.export.weight_stream import WeightStream
@@ -404,6 +404,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         replicas: int = 0,
         chat_template: str = "",
         optimizer: str = "",
+        target_modules: str | Sequence[str] = (),
     ) -> Self:
         """Creates a network that fine-tunes this one with LoRA. This one stays unchanged.
 
@@ -419,7 +420,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
             rounds: train in rounds (DiLoCo) of this many local steps, or `auto`, for slow links; by
                 default as this network does, and in a community `auto` unless this is 0.
             path: an adapter's directory, written by `export` or peft, to start from. It also
-                determines rank and alpha.
+                determines rank and alpha, and by default the target modules.
             max_length: the most tokens in a sample, for a language model; by default its context,
                 up to 2,048. Hosts reserve memory for that many.
             check: `auto` or `all` to have other hosts recompute steps, as in a spec.
@@ -428,6 +429,9 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 `all` in a public swarm if this network has none.
             chat_template: a Jinja template; by default the one in `path`, or else this network's.
             optimizer: `AdamW`, the default for a new network, or `Muon`.
+            target_modules: the modules to adapt, by PEFT's names, such as `["q_proj", "v_proj"]`.
+                By default those of an existing network, or else `all-linear`: all linear layers
+                except routers, experts and the head.
 
         Raises:
             SpecError: the network has no layers to adapt, or a setting is invalid.
@@ -436,14 +440,20 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.language.adapters import AdapterFile, adapt
         from p2pnet.language.checkpoints.model_files import TEMPLATE, with_templates_of
 
-        settings = Adaptation(rank, alpha, lr, name, rounds, max_length, check, replicas, optimizer)
+        targets = parse_target_modules(target_modules)
+        settings = Adaptation(
+            rank, alpha, lr, name, rounds, max_length, check, replicas, optimizer, targets
+        )
         await self._steps.finish()
         network, graph, file, files = self._network, await self.graph(), None, {}
         if path or chat_template:
             files = own = await self._checkpoint_files()
             if path:
                 file = await asyncio.to_thread(AdapterFile, Path(path))
-                settings = replace(settings, rank=file.rank, alpha=file.alpha)
+                targets = targets or file.target_modules(graph, files)
+                settings = replace(
+                    settings, rank=file.rank, alpha=file.alpha, target_modules=targets
+                )
                 own = await asyncio.to_thread(with_templates_of, files, Path(path))
             own = files | {TEMPLATE: chat_template} if chat_template else own
             if own != files:

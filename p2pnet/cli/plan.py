@@ -130,6 +130,8 @@ def plan(
         for the longest samples
     displaces: present if it counts on the memory of a community's idle models
     release_warning: with --adapter, present if a community lacks the memory to release it
+    target_modules: with --adapter, the names of the modules that it adapts
+    frozen_experts: with --adapter, whether the model has experts and routers, which it does not
     imported: with --adapter: false if the plan includes importing the model
     epoch: with --adapter and --data or a mix:
         {"samples", "tokens", "trained_tokens", "longest", "seconds"}
@@ -219,9 +221,12 @@ def _check_disk(found: dict[str, Any]) -> None:
 
 
 def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
+    from p2pnet.graph.adapters import adapted_modules_text
     from p2pnet.training.expected_time import recipe_text
 
     yield f"{found['name']} fits{'' if found['imported'] else ', once the model is imported'}."
+    modules, is_mixture = found["target_modules"], found["frozen_experts"]
+    yield f"{adapted_modules_text('It', modules, is_mixture=is_mixture)}."
     yield from _training_text(found) if "training" in found else _text(found)
     if "training" in found:
         yield from _workers_text(found)

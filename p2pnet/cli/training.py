@@ -109,7 +109,8 @@ _SECTIONS = {
     "--adapter", default="", metavar="r=N,...",
     help="Train a LoRA adapter for NAME, which may then also be a hub model or ./PATH. Give its "
     "rank, as in r=8, and optionally more, as in "
-    "r=8,alpha=16,lr=0.0002,rounds=auto,check=all,replicas=2.",
+    "r=8,alpha=16,lr=0.0002,rounds=auto,check=all,replicas=2,target_modules=q_proj,v_proj. "
+    "By default it adapts all linear layers except routers, experts and the head.",
 )  # fmt: skip
 @click.option(
     "--name", "adapter_name", default="", metavar="NEW",

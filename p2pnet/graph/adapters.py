@@ -1,19 +1,23 @@
 """Builds a LoRA network from a base network: its weights frozen, plus trainable low-rank updates.
 
-Every linear layer except the last gets an `Adapter` node; see `p2pnet.compute.layers.lora`.
+Each node with a targeted linear layer gets an `Adapter` node; see `p2pnet.compute.layers.lora`.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import re
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
+from types import MappingProxyType
 
+from p2pnet.base.text import listed
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.graph.catalogue.components import ADAPTER, COMPONENTS, neighbour_of
-from p2pnet.graph.catalogue.shapes import matrices
+from p2pnet.graph.catalogue.components import ADAPTER, neighbour_of
+from p2pnet.graph.catalogue.shapes import matrices, updated_layers
 from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer, per_graph
 from p2pnet.graph.compiler import changed, draft_of
 from p2pnet.graph.packable import usual_max_length, why_not_packable
@@ -30,6 +34,13 @@ from p2pnet.graph.settings import (
     Settings,
     usual_momentum,
     usual_warmup,
+)
+from p2pnet.graph.target_modules import (
+    NAMES_SHOWN,
+    ModulePaths,
+    adaptable_modules,
+    select,
+    shortest_names,
 )
 from p2pnet.v1 import log_pb2
 
@@ -58,6 +69,8 @@ class Adaptation:
         check: see `Settings.checked`; "": as in the base network.
         replicas: the hosts of each VNode, which share each step; 0: as in the base network.
         optimizer: one of `ADAPTER_OPTIMIZERS`, in any case; "": AdamW.
+        target_modules: the names of the modules to adapt, as in PEFT; empty: all linear layers
+            except routers, experts and the head.
     """
 
     rank: int = 8
@@ -69,26 +82,38 @@ class Adaptation:
     check: str = ""
     replicas: int = 0
     optimizer: str = ""
+    target_modules: tuple[str, ...] = ()
 
 
-_KEYS: dict[str, Callable[[str], str | int | float]] = {
+def parse_target_modules(given: str | Iterable[str]) -> tuple[str, ...]:
+    """Module names from a list, or from a text that separates them by commas."""
+    names = given.split(",") if isinstance(given, str) else given
+    return tuple(str(name).strip() for name in names)
+
+
+_Value = str | int | float | tuple[str, ...]
+_KEYS: dict[str, Callable[[str], _Value]] = {
     "r": int, "alpha": float, "lr": float, "name": str, "check": str, "replicas": int,
     "rounds": lambda text: text if text == PLANNED else int(text), "optimizer": str,
+    "target_modules": parse_target_modules,
 }  # fmt: skip
+_BEFORE_KEY = re.compile(r",(?=[^,=]*=)")  # other commas separate the items of a value
 
 
 def parse_adaptation(text: str) -> Adaptation:
     """Parses `r=8` or `r=8,alpha=16,lr=0.0002,name=pirate`; raises SpecError."""
-    given: dict[str, str | int | float] = {}
-    for part in text.split(","):
+    given: dict[str, _Value] = {}
+    for part in _BEFORE_KEY.split(text):
         key, _, value = part.strip().partition("=")
         try:
+            if "," in value and key != "target_modules":
+                raise ValueError
             given["rank" if key == "r" else key] = _KEYS[key](value)
         except (KeyError, ValueError):
             raise SpecError(
                 "an adapter looks like r=8 or r=8,alpha=16,lr=0.0002,name=NAME,rounds=30, and may "
-                "have rounds=auto, check=auto, replicas=2 or optimizer=Muon, but is not "
-                f"{text[:80]!r}"
+                "have rounds=auto, check=auto, replicas=2, optimizer=Muon or "
+                f"target_modules=q_proj,v_proj, but is not {text[:80]!r}"
             ) from None
     return Adaptation(**given)  # type: ignore[arg-type]
 
@@ -97,6 +122,48 @@ def adapters_of(graph: CompiledGraph) -> dict[str, Node]:
     """A network's adapters, by the id of the node that each one adapts."""
     found = {node.id: node for node in graph.nodes if node.type == ADAPTER}
     return {node.id: found[ref] for node in graph.nodes for ref in node.inputs[1:] if ref in found}
+
+
+def updated_matrices(node: Node, adapter: Node) -> dict[int, str]:
+    """The names of a node's weights that its adapter changes, by the number of their A and B."""
+    names = list(matrices(node.param_shapes))
+    return {number: names[number] for number in updated_layers(adapter.config)}
+
+
+def adapted_modules(graph: CompiledGraph, paths: ModulePaths) -> list[str]:
+    """The shortest names of the modules that a network's adapters change."""
+    modules = adaptable_modules(graph, paths)
+    adapted = {
+        modules[node][number]
+        for node, adapter in adapters_of(graph).items()
+        for number in updated_layers(adapter.config)
+    }
+    return shortest_names(adapted, list(chain.from_iterable(modules.values())))
+
+
+def has_experts(graph: CompiledGraph) -> bool:
+    """Whether a network is a mixture of experts."""
+    return any(node.type == "Experts" for node in graph.nodes)
+
+
+def adapted_modules_text(name: str, modules: Sequence[str], *, is_mixture: bool) -> str:
+    """Says what `adapted_modules` and `has_experts` have found."""
+    text = f"{name} adapts {listed(modules, NAMES_SHOWN)}"
+    return f"{text}; the routed experts and their routers are not adapted" if is_mixture else text
+
+
+def with_targets_of(
+    existing: CompiledGraph, base: CompiledGraph, adaptation: Adaptation, paths: ModulePaths
+) -> Adaptation:
+    """Fills in the target modules of an adapter that exists already, unless some are given."""
+    names = tuple(existing.target_modules.split())
+    if adaptation.target_modules or not names:
+        return adaptation
+    try:
+        select(names, list(chain.from_iterable(adaptable_modules(base, paths).values())), base.name)
+    except SpecError:  # it belongs to another model
+        return adaptation
+    return dataclasses.replace(adaptation, target_modules=names)
 
 
 def can_rehearse(graph: CompiledGraph) -> bool:
@@ -130,8 +197,10 @@ def lr_over_usual(graph: CompiledGraph, lr: float | None) -> float:
     return rate / usual_lr(graph) if adapters_of(graph) and isinstance(rate, int | float) else 1.0
 
 
-def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph:
-    """Builds the LoRA network for a base network.
+def with_adapters(
+    graph: CompiledGraph, adaptation: Adaptation, paths: ModulePaths = MappingProxyType({})
+) -> CompiledGraph:
+    """Builds the LoRA network for a base network. An imported model's targets need its `paths`.
 
     Raises:
         SpecError: there is nothing to adapt, or a setting is invalid.
@@ -148,23 +217,29 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
             f"an adapter needs learning: chain, but {graph.name} learns locally: "
             "train it without one"
         )
+    modules = adaptable_modules(graph, paths)
+    if not modules:
+        raise SpecError(f"{graph.name} has no linear layer that could be adapted")
+    adaptable = list(chain.from_iterable(modules.values()))
+    targets = select(adaptation.target_modules, adaptable, graph.name)
     drafts: list[Draft] = []
     for node in graph.nodes:
         frozen = not node.tied and not neighbour_of(node.type)
         draft = dataclasses.replace(draft_of(node), frozen=frozen)
-        if COMPONENTS[node.type].adapted and node.id != graph.head:
+        if targets.intersection(modules.get(node.id, ())):
             group = node.group or node.id  # both need the same host
             sizes = [size for layer in matrices(node.param_shapes).values() for size in layer]
             alpha = adaptation.alpha or 2.0 * adaptation.rank
-            config = {"rank": adaptation.rank, "alpha": alpha, "layers": sizes}
+            skipped = [at for at, module in enumerate(modules[node.id]) if module not in targets]
+            config = {"rank": adaptation.rank, "alpha": alpha, "layers": sizes, "skipped": skipped}
             id = f"{node.id}.adapter"
             drafts.append(Draft(id, ADAPTER, config, node.inputs[:1], group, codec="raw"))
             draft = dataclasses.replace(draft, inputs=(*node.inputs, id), group=group)
         drafts.append(draft)
-    if len(drafts) == len(graph.nodes):
-        raise SpecError(f"{graph.name} has no linear layer that could be adapted")
     settings = {key.name: getattr(graph, key.name) for key in dataclasses.fields(Settings)}
     settings["trainable"] = True
+    if targets != set(adaptable):
+        settings["target_modules"] = " ".join(shortest_names(targets, adaptable))
     settings["decay"] = EVERYTHING  # adapters are only matrices
     settings["max_length"] = _max_length(graph, adaptation)
     if settings["max_length"]:

@@ -413,7 +413,7 @@ _LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
 _LATER_CONFIG = {
     "class_dim": 1, "weight": (), "ignore_index": IGNORED, "scale": 0.0, "mask": "where",
     "padding_idx": -1, "turned": 0, "gated": False, "sinks": False,
-    "ahead": False, "distances": 0,
+    "ahead": False, "distances": 0, "skipped": (),
 }  # fmt: skip
 
 

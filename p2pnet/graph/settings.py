@@ -58,6 +58,7 @@ DTYPE_BYTES = {"float32": 4, "int64": 8}
 
 _UNCHECKED = " (a public swarm checks unless you accept unverified results with check: off)"
 _DATASET = re.compile("[0-9a-f]{32}")
+_MODULE_NAMES = re.compile("[A-Za-z0-9_. -]*")
 _ID = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9_.-]{0,63}")  # never "." or ".."
 
 
@@ -131,6 +132,8 @@ class Settings:
         max_length: above 0, the network is a *packed* language model: it trains on whole samples of
             up to this many tokens, in batches of any size, and its frozen weights stay in the
             format `weights`. `batch_max` then only limits inference. See `p2pnet.graph.packed`.
+        target_modules: the names by which its adapters were selected, separated by spaces; "": all
+            that can be. See `p2pnet.graph.target_modules`.
     """
 
     learning: str = CHAIN
@@ -163,6 +166,7 @@ class Settings:
     round_check: str = OFF
     plans_steps: bool = False
     max_length: int = 0
+    target_modules: str = ""
 
     @property
     def is_packed(self) -> bool:
@@ -290,6 +294,8 @@ class Settings:
             raise SpecError("trainable: false needs lanes: 1, exchange: raw and no experts: train")
         if self.tokenizer and not _DATASET.fullmatch(self.tokenizer):
             raise SpecError(f"tokenizer must be the id of a dataset, not {self.tokenizer[:80]!r}")
+        if not _MODULE_NAMES.fullmatch(self.target_modules):
+            raise SpecError(f"target_modules must name modules, not {self.target_modules[:80]!r}")
         if self.experts == TRAIN and (self.learning != CHAIN or self.staleness):
             raise SpecError("experts: train needs learning: chain and a staleness of 0")
         self._check_rounds()

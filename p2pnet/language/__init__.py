@@ -21,7 +21,8 @@ keeps the replies that members correct, as data for a later job.
 
 **For a fine-tuning job**, `p2pnet.training` uses these:
 
-1. `adapters` makes a LoRA adapter of a model, which is a network of its own.
+1. `adapters` makes a LoRA adapter of a model, which is a network of its own. `module_paths` has
+   the names by which users choose its target modules.
 2. `data` parses a *row* of a file into a *record*, such as a conversation, and tokenizes it into
    *samples*: `rows`, `records`, `samples`.
 3. `objectives` has DPO, GRPO with its rewards, and rehearsal.

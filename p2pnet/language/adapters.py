@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,13 +30,22 @@ from p2pnet.client.submission import States
 from p2pnet.compute.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.graph import community_presets as presets
-from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, usual_lr, with_adapters
-from p2pnet.graph.catalogue.shapes import as_int, matrices
+from p2pnet.graph.adapters import (
+    Adaptation,
+    adapter_name,
+    adapters_of,
+    updated_matrices,
+    usual_lr,
+    with_adapters,
+    with_targets_of,
+)
+from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.settings import PLANNED, USUAL_CLIP_NORM
 from p2pnet.graph.spec import with_access
 from p2pnet.graph.swarm_defaults import default_check, inherited_access
+from p2pnet.graph.target_modules import ModulePaths, matching
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.lora_config import LoraConfig
 from p2pnet.language.checkpoints.model_files import ADAPTER_CONFIG
@@ -51,6 +60,7 @@ from p2pnet.language.export.text_files import adapter_files
 from p2pnet.language.import_export import check_imported, has_states
 from p2pnet.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.language.models.families import design
+from p2pnet.language.module_paths import bare_path, module_paths, module_paths_of
 from p2pnet.language.release_memory import release_warning
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.log_pb2 import Inheritance
@@ -61,8 +71,6 @@ _WEIGHTS = "adapter_model.safetensors"
 _PEFT = "base_model.model."  # PEFT's prefix for layer names
 _MATRIX = re.compile(r"(.+)\.lora_([AB])\.weight")
 _MULTIMODAL = "model.language_model."  # the text model within a multimodal one
-# Prefixes of layer names, which depend on the class that loaded the model.
-_MODEL = re.compile(r"(?:(?:model|language_model|transformer|bert|roberta|mpnet)\.)*")
 _NOT_FOR_TEXT = re.compile(r"vision_|visual\.|audio_|embed_vision\.|embed_audio\.|multi_modal_")
 
 
@@ -100,12 +108,17 @@ async def adapt(
         adaptation = replace(adaptation, optimizer=theirs.optimizer.type)
     if theirs is not None and not adaptation.check:
         adaptation = replace(adaptation, check=default_check(policy, theirs))
+    paths: ModulePaths = {}
+    if adaptation.target_modules or (theirs is not None and theirs.target_modules):
+        paths = await module_paths_of(session, graph)
+    if theirs is not None:
+        adaptation = with_targets_of(theirs, graph, adaptation, paths)
     adaptation = presets.preset_adaptation(policy, graph, adaptation)
     lists = inherited_access(policy, access_of(status, graph))
     clip_norm = (graph.clip_norm or USUAL_CLIP_NORM) if theirs is None else theirs.clip_norm
 
     def adapted(settings: Adaptation) -> CompiledGraph:
-        made = replace(with_adapters(graph, settings), clip_norm=clip_norm)
+        made = replace(with_adapters(graph, settings, paths), clip_norm=clip_norm)
         return with_access(made, lists)
 
     wanted = adapted(adaptation)
@@ -191,21 +204,23 @@ class _LoraSlice:
 
 
 def _layers(graph: CompiledGraph, config: Mapping[str, Any]) -> dict[str, list[_LoraSlice]]:
-    """The LoRA matrices of each layer in the base checkpoint, by `_bare` name."""
+    """The LoRA matrices of each adapted layer in the base checkpoint, by `bare_path`."""
     sources = design(config).sources
     found: dict[str, list[_LoraSlice]] = {}
     for node, adapter in adapters_of(graph).items():
-        sizes = matrices(graph.node(node).param_shapes)
-        for number, (weight, (columns, rows)) in enumerate(sizes.items()):
+        for number, weight in updated_matrices(graph.node(node), adapter).items():
+            rows, columns = graph.node(node).param_shapes[weight]
             source = sources[f"{node}.{weight}"]
             place = _LoraSlice(adapter.id, number, source.begin or 0, rows, columns)
-            found.setdefault(_bare(source.tensor.removesuffix(".weight")), []).append(place)
+            found.setdefault(bare_path(source.tensor.removesuffix(".weight")), []).append(place)
     return found
 
 
-def _bare(layer: str) -> str:
-    """A layer's name within the text model, whichever transformers class loaded it."""
-    return _MODEL.sub("", layer, count=1)
+def _peft_targets(adapted: Collection[str], adaptable: Sequence[str]) -> list[str]:
+    """PEFT's `target_modules`. A name has its block's number only if other blocks differ."""
+    names = {layer: re.sub(r".*\.\d+\.", "", layer) for layer in adapted}
+    exact = {name for name in set(names.values()) if matching(name, adaptable) <= names.keys()}
+    return sorted({name if name in exact else layer for layer, name in names.items()})
 
 
 def _prefixes(config: Mapping[str, Any]) -> tuple[str, ...]:
@@ -255,7 +270,7 @@ def write_adapter(
         for prefix in prefixes:
             tensors[f"{_PEFT}{prefix}{layer}.lora_A.weight"] = down
             tensors[f"{_PEFT}{prefix}{layer}.lora_B.weight"] = up
-    targets: str | list[str] = sorted({re.sub(r".*\.\d+\.", "", layer) for layer in layers})
+    targets: str | list[str] = _peft_targets(layers, list(module_paths(graph, config).values()))
     if _MULTIMODAL in prefixes:  # its vision model has layers of the same names
         paths, names = ("|".join(map(re.escape, each)) for each in (prefixes, targets))
         targets = rf"({paths})(layers\.\d+\.)?({names})"
@@ -303,16 +318,21 @@ class AdapterFile:
         self._pairs: dict[str, tuple[Array, Array, float]] = {}
         unused = 0
         for layer, (down, up) in _paired(tensors).items():
-            if _NOT_FOR_TEXT.match(_bare(layer)):
+            if _NOT_FOR_TEXT.match(bare_path(layer)):
                 unused += 1
             else:
-                self._pairs[_bare(layer)] = down, up, config.scale(layer, len(down))
+                self._pairs[bare_path(layer)] = down, up, config.scale(layer, len(down))
         if unused:
             logger.warning("%d layers of the adapter are for images or audio, and unused", unused)
         if not self._pairs:
             raise SpecError(f"{directory} has no weights of an adapter for text")
         self.rank = max(len(down) for down, _, _ in self._pairs.values())
         self.alpha = self.rank * next(iter(self._pairs.values()))[2]
+
+    def target_modules(self, base: CompiledGraph, files: Mapping[str, str]) -> tuple[str, ...]:
+        """The modules of a model that it changes. `states` refuses any that the model lacks."""
+        adaptable = set(module_paths(base, parse_object(CONFIG, files[CONFIG])).values())
+        return tuple(layer for layer in self._pairs if layer in adaptable)
 
     def states(self, graph: CompiledGraph, files: Mapping[str, str]) -> dict[str, bytes]:
         """The states of the adapter VNodes in `graph`.
@@ -323,6 +343,7 @@ class AdapterFile:
         config = parse_object(CONFIG, files[CONFIG])
         warn_of_other_base(self._trained_on, config)
         layers, made = _layers(graph, config), {}
+        left_out = set(module_paths(graph, config).values()) - layers.keys()
         random = np.random.default_rng(0)
         for place in chain.from_iterable(layers.values()):
             # Layers without an update are initialized like a new adapter, so they can be trained.
@@ -335,6 +356,11 @@ class AdapterFile:
                 raise SpecError(
                     "the adapter changes the output layer (lm_head), which is not supported: merge "
                     "it into the model with peft's merge_and_unload(), and import that model"
+                )
+            if layer in left_out:
+                raise SpecError(
+                    f"the adapter changes {layer}, which is not among the target modules of "
+                    f"{graph.name}: import it under another name, and without target_modules"
                 )
             rows = max((place.begin + place.rows for place in layers.get(layer, ())), default=0)
             if len(up) != rows or any((pair.columns,) != down.shape[1:] for pair in layers[layer]):

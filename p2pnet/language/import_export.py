@@ -287,6 +287,8 @@ async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
 
 async def config_file_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
     """Like `files_of`, but may return only config.json, which is stored before the tokenizer."""
+    if graph.tokenizer in _local_files:
+        return await files_of(session, graph)
     first_shard, _ = await datasets.fetch_rows(session, graph.tokenizer, slice(1))
     start = np.asarray(first_shard.x, np.uint8).tobytes().decode(errors="replace")
     try:
@@ -322,7 +324,7 @@ def check_imported(graph: CompiledGraph, files: Mapping[str, str]) -> None:
             f"{graph.name} was not imported: only what `p2pnet import` made can become a "
             "checkpoint again. For its weights give a file: --output weights.safetensors"
         )
-    if not _is_design(graph, parse_object(CONFIG, files[CONFIG])):
+    if not is_design(graph, parse_object(CONFIG, files[CONFIG])):
         raise UsageError(
             f"{graph.name} has the tokenizer of an imported model but other layers, so no "
             "config.json describes it. For its weights give a file: --output weights.safetensors. "
@@ -330,7 +332,7 @@ def check_imported(graph: CompiledGraph, files: Mapping[str, str]) -> None:
         )
 
 
-def _is_design(graph: CompiledGraph, config: Mapping[str, Any]) -> bool:
+def is_design(graph: CompiledGraph, config: Mapping[str, Any]) -> bool:
     """Whether a network, without its adapters, has the layers that a config.json describes."""
     from p2pnet.graph.spec import load_spec
 

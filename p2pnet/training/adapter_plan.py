@@ -14,10 +14,17 @@ from p2pnet.base.tasks import cancellable
 from p2pnet.base.units import format_size
 from p2pnet.client.session import Session
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.graph.adapters import Adaptation, check_rehearsal, with_adapters
+from p2pnet.graph.adapters import (
+    Adaptation,
+    adapted_modules,
+    adapter_name,
+    check_rehearsal,
+    has_experts,
+    with_targets_of,
+)
 from p2pnet.graph.community_presets import preset_adaptation, with_planned_steps
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import changed
+from p2pnet.graph.compiler import changed, from_json
 from p2pnet.graph.settings import PLANNED, WEIGHTS, Settings
 from p2pnet.language.release_memory import release_warning
 from p2pnet.language.weight_format import bytes_to_train, choose_format, free_bytes, hosts_of
@@ -45,7 +52,7 @@ def _imported_with(model: BaseModel, weights: str, context: int) -> BaseModel:
         return model
     if graph.trainable:
         raise UsageError(f"{graph.name} is trainable: leave out --weights and --context")
-    return BaseModel(changed(graph, Settings(**settings | wanted)))
+    return BaseModel(changed(graph, Settings(**settings | wanted)), model.paths)
 
 
 async def plan_adapter(
@@ -73,8 +80,11 @@ async def plan_adapter(
     model = _imported_with(original, weights, context)
     given = request.adaptation if data is None else await resolve(session, model, request, data)
     assert given is not None
+    if known := await session.look_up(adapter_name(model.graph, given)):
+        existing = from_json((await session.status(known)).graph)
+        given = with_targets_of(existing, model.graph, given, model.paths)
     adaptation = preset_adaptation(await session.policy(), model.graph, given)
-    graph = with_adapters(model.graph, adaptation)
+    graph = model.adapted(adaptation)
     if adaptation != given and with_planned_steps(graph).plans_steps:
         adaptation, graph = replace(adaptation, rounds=PLANNED), with_planned_steps(graph)
     epoch = None if data is None else await _count(session, graph, data)
@@ -92,6 +102,8 @@ async def plan_adapter(
         )
 
     found = await plan(model, graph.max_length) | {"imported": model.is_imported}
+    found["target_modules"] = adapted_modules(graph, model.paths)
+    found["frozen_experts"] = has_experts(graph)
     if "error" in found:
         if not model.is_imported:
             found["error"] = await _refusal_with_import(session, model.graph, graph, found)
@@ -126,7 +138,7 @@ async def _job(
     continued: Continuation | None,
 ) -> dict[str, Any]:
     """The recipe and time of the job that `train` would start."""
-    graph, terms = with_adapters(model.graph, adaptation), terms_of(**options)
+    graph, terms = model.adapted(adaptation), terms_of(**options)
     check_rehearsal(graph, terms)
     if automatic_options(options):
         data = (await apply_recipe(session, graph, terms, data, options, continued)).epoch
@@ -159,6 +171,7 @@ async def _refusal_with_import(
 
 async def _find(session: Session, name: str, context: int) -> BaseModel:
     from p2pnet.language.model_outline import outline
+    from p2pnet.language.module_paths import module_paths_of
 
     is_path = has_separator(name) or await asyncio.to_thread(
         lambda: Path(name).expanduser().exists()
@@ -171,7 +184,8 @@ async def _find(session: Session, name: str, context: int) -> BaseModel:
             f"there is no network or file {name!r}: give a network of `p2pnet networks`, a "
             "checkpoint's directory, a .gguf file, or a model on the hub as owner/name"
         )
-    return BaseModel(await cancellable(outline, Path(name), context))
+    graph = await cancellable(outline, Path(name), context)
+    return BaseModel(graph, await module_paths_of(session, graph))
 
 
 async def _count(session: Session, graph: CompiledGraph, data: TrainingData) -> EpochSize:

@@ -21,7 +21,7 @@ from p2pnet.client.releases import find_release
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.withdrawals import with_withdrawals
 from p2pnet.errors import NotFoundError, RefusedError
-from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
+from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
@@ -98,7 +98,7 @@ async def adapter_to_continue(
     community = await session.community()
     if community is None or not (release := community.release) or not release.step:
         return None
-    graph = with_adapters(model.graph, preset_adaptation(community, model.graph, settings))
+    graph = model.adapted(preset_adaptation(community, model.graph, settings))
     if await session.look_up(graph.name) or not await _is_usual_job(session, graph, request, data):
         return None
     trained = await session.look_up(release.of, ended=True)

@@ -32,6 +32,7 @@ from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.settings import OFF, PLANNED
+from p2pnet.graph.target_modules import ModulePaths
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.language.data.report import PLACES_SHOWN
 from p2pnet.log.frozen import frozen_states
@@ -86,28 +87,38 @@ class FineTuning:
 
 @dataclass(frozen=True, slots=True)
 class BaseModel:
-    """The model that gets an adapter; `states` has its states' digests if it is imported."""
+    """The model that gets an adapter.
+
+    Attributes:
+        paths: of its modules, by which the adapter's targets are named.
+        states: its states' digests, if it is imported.
+    """
 
     graph: CompiledGraph
+    paths: ModulePaths
     is_imported: bool = False
     states: Mapping[str, bytes] = field(default_factory=dict)
 
     @classmethod
     async def of(cls, session: Session, network: NetworkInfo) -> Self:
         """Describes an imported model."""
+        from p2pnet.language.module_paths import module_paths_of
+
         graph = from_json((await session.status(network)).graph)
         # A commit would make its hosts load the model.
         states = frozen_states((await history_of(session, network)).genesis)
-        return cls(graph, True, {vnode: ref.digest for vnode, ref in states.items()})
+        digests = {vnode: ref.digest for vnode, ref in states.items()}
+        return cls(graph, await module_paths_of(session, graph), True, digests)
+
+    def adapted(self, adaptation: Adaptation) -> CompiledGraph:
+        """The network of its adapter; raises SpecError."""
+        return with_adapters(self.graph, adaptation, self.paths)
 
     async def plan(
         self, session: Session, adaptation: Adaptation, batch_size: int, **data: Any
     ) -> dict[str, Any]:
         """Plans an adapter, and the import if that is needed; see `auto_settings.plan`."""
-        graph, base = (
-            with_adapters(self.graph, adaptation),
-            None if self.is_imported else self.graph,
-        )
+        graph, base = self.adapted(adaptation), None if self.is_imported else self.graph
         return await auto_settings.plan(
             session, graph, batch_size, states=self.states, base=base, **data
         )
@@ -164,16 +175,16 @@ async def resolve(
     elif any(request.options.get(name, AUTOMATIC) == AUTOMATIC for name in RECIPE_OPTIONS):
         settings = await _with_rounds_for_recipe(session, model, settings, data)
     if settings.lr is None and not terms.HasField("objective"):
-        settings = await _with_task_lr(session, model.graph, settings, data)
+        settings = await _with_task_lr(session, model, settings, data)
     return settings
 
 
 async def _with_task_lr(
-    session: Session, base: CompiledGraph, given: Adaptation, data: TrainingData
+    session: Session, model: BaseModel, given: Adaptation, data: TrainingData
 ) -> Adaptation:
-    if not base.tokenizer or not (await data.table_names(session)).is_task:
+    if not model.graph.tokenizer or not (await data.table_names(session)).is_task:
         return given
-    graph = with_adapters(base, preset_adaptation(await session.policy(), base, given))
+    graph = model.adapted(preset_adaptation(await session.policy(), model.graph, given))
     if not can_rehearse(graph):
         return given
     _, targets = await data.samples(session, graph)
@@ -186,7 +197,7 @@ async def _with_room_for_rows(
     """Raises `max_length` if the records need that, or UsageError if it is not possible."""
     from p2pnet.training.data.sample_lengths import length_for
 
-    graph = with_adapters(model.graph, given)
+    graph = model.adapted(given)
     if not (graph.is_packed and graph.tokenizer):
         return given
     usual, needed = graph.max_length, await length_for(session, graph, data)
@@ -216,7 +227,7 @@ async def _with_rounds_for_recipe(
 ) -> Adaptation:
     """Has a new adapter for conversations train in rounds, or warns that it cannot."""
     policy = await session.policy()
-    graph = with_adapters(model.graph, preset_adaptation(policy, model.graph, given))
+    graph = model.adapted(preset_adaptation(policy, model.graph, given))
     if not (graph.is_packed and graph.tokenizer) or graph.rounds:
         return given
     is_task = (await data.table_names(session)).is_task

@@ -130,6 +130,7 @@ def _network_settings(graph: CompiledGraph, continued: str) -> dict[str, Any]:
     if adapter := next(iter(adapters_of(graph).values()), None):
         settings["LoRA rank"] = adapter.config["rank"]
         settings["LoRA alpha"] = adapter.config["alpha"]
+        settings["LoRA target modules"] = ", ".join(graph.target_modules.split())
         settings["base weights"] = graph.weights
         settings["continues the adapter of"] = continued
     settings["optimizer"] = graph.optimizer.type

@@ -22,23 +22,40 @@ Sizes = Sequence[tuple[int, int]]  # the input and output size of each layer
 
 
 class Adapter(nn.Module):
-    """The LoRA matrices for a component's linear layers, in their order."""
+    """The LoRA matrices for a component's linear layers, in their order.
 
-    def __init__(self, rank: int, alpha: float, layers: Sequence[int]) -> None:
+    The layers whose numbers are `skipped` have no parameters, and zeros in the output.
+    """
+
+    def __init__(
+        self, rank: int, alpha: float, layers: Sequence[int], skipped: Sequence[int] = ()
+    ) -> None:
         super().__init__()
-        down, up = layers[::2], layers[1::2]
-        self.lora_A = nn.ParameterList(nn.Parameter(Tensor(rank, size)) for size in down)
-        self.lora_B = nn.ParameterList(nn.Parameter(Tensor(size, rank)) for size in up)
-        self.scale = alpha / rank
-        for matrix in self.lora_A:
+        self.rank, self.scale = rank, alpha / rank
+        self.inputs, self.outputs = layers[::2], layers[1::2]
+        self.lora_A, self.lora_B = nn.ParameterDict(), nn.ParameterDict()
+        for number, (taken, given) in enumerate(zip(self.inputs, self.outputs, strict=True)):
+            if number not in skipped:
+                self.lora_A[str(number)] = nn.Parameter(Tensor(rank, taken))
+                self.lora_B[str(number)] = nn.Parameter(Tensor(given, rank))
+        for matrix in self.lora_A.values():
             nn.init.kaiming_uniform_(matrix, a=math.sqrt(5))
-        for matrix in self.lora_B:  # so that the initial update is zero
+        for matrix in self.lora_B.values():  # so that the initial update is zero
             nn.init.zeros_(matrix)
 
     def forward(self, x: Tensor) -> Tensor:
-        parts = [matrix.flatten() for matrix in self.lora_A]
-        parts += [self.scale * matrix.flatten() for matrix in self.lora_B]
+        parts = self._flattened(self.lora_A, self.inputs)
+        parts += [self.scale * part for part in self._flattened(self.lora_B, self.outputs)]
         return torch.cat(parts).expand(len(x), -1)
+
+    def _flattened(self, matrices: nn.ParameterDict, sizes: Sequence[int]) -> list[Tensor]:
+        like = next(iter(matrices.values()))
+        return [
+            matrices[str(number)].flatten()
+            if str(number) in matrices
+            else like.new_zeros(self.rank * size)
+            for number, size in enumerate(sizes)
+        ]
 
 
 def pairs(adapter: Tensor | None, sizes: Sizes) -> list[Pair | None]:

@@ -108,7 +108,7 @@ export const FORMS = {
       {name: "model", label: "Start from", isRequired: true},
       {name: "epochs", label: "Passes over the data (epochs)", min: 1, placeholder: name ? "automatic" : "1", isAdvanced: !!name},
       {name: "batch_size", label: "Batch size", min: 1, placeholder: "automatic", isAdvanced: true},
-      name && {name: "adapter", label: "LoRA adapter", placeholder: "r=8", isAdvanced: true},
+      name && {name: "adapter", label: "LoRA adapter", placeholder: "r=8", hint: "To adapt only some modules, name them: r=8,target_modules=q_proj,v_proj", isAdvanced: true},
       name && {name: "rehearsal", label: "Rehearsed conversations per step", min: 0, placeholder: "automatic", isAdvanced: true},
     ],
     button: "Start training", hasRoutineNotes: true,

@@ -27,6 +27,7 @@ from p2pnet.graph.catalogue.config import (
     choice,
     factor,
     flag,
+    indices,
     integer,
     integers,
     lengths,
@@ -441,11 +442,13 @@ COMPONENTS: dict[str, Component] = {
         flops=mixture_of_experts.experts_flops,
     ),
     ADAPTER: Component(
-        # `layers`: the inputs and outputs of each linear layer that it adapts
+        # `layers`: the inputs and outputs of each linear layer of the node that it adapts;
+        # `skipped`: the numbers of those that get no update
         keys=(
             integer("rank"),
             number("alpha", 8.0, above_zero=True),
             integers("layers", 1, LENGTH_MAX, most=16),
+            indices("skipped", 8),
         ),
         shape=shapes.adapter_shape,
         params=shapes.adapter_params,

@@ -141,6 +141,12 @@ def integers(name: str, low: int, high: int, most: int = DIMS_MAX) -> Key:
     return Key(name, expected, lambda value: _several(value, 1, most, low, high))
 
 
+def indices(name: str, count: int) -> Key:
+    """Some of the integers below `count`; empty by default."""
+    expected = f"a list of whole numbers from 0 to {count - 1}"
+    return Key(name, expected, lambda value: _several(value, 0, count, 0, count - 1), ())
+
+
 def factor(name: str, default: float | None = None) -> Key:
     """Any finite number."""
     return Key(name, "a number", _finite, default)

@@ -171,13 +171,21 @@ def adapter_shape(config: Config, inputs: Shapes) -> Shape:
     sizes = as_shape(config["layers"])
     if len(sizes) % 2:
         raise ShapeError("layers to have two numbers for each layer")
+    if not set(as_shape(config["skipped"])) < set(range(len(sizes) // 2)):
+        raise ShapeError("skipped to have the numbers of some of its layers, but not of all")
     return (as_int(config["rank"]) * sum(sizes),)
+
+
+def updated_layers(config: Config) -> list[int]:
+    """The numbers of the layers for which an Adapter has matrices."""
+    count = len(as_shape(config["layers"])) // 2
+    return [number for number in range(count) if number not in as_shape(config["skipped"])]
 
 
 def adapter_params(config: Config) -> dict[str, Shape]:
     rank, sizes = as_int(config["rank"]), as_shape(config["layers"])
-    down = {f"lora_A.{place}": (rank, size) for place, size in enumerate(sizes[::2])}
-    up = {f"lora_B.{place}": (size, rank) for place, size in enumerate(sizes[1::2])}
+    down = {f"lora_A.{place}": (rank, sizes[2 * place]) for place in updated_layers(config)}
+    up = {f"lora_B.{place}": (sizes[2 * place + 1], rank) for place in updated_layers(config)}
     return {**down, **up}
 
 

@@ -23,9 +23,9 @@ from p2pnet.compute.quantization import BFLOAT16, INT4, INT8, can_quantize, quan
 from p2pnet.compute.state import BUFFER, PARAM, encode_state, view_state
 from p2pnet.compute.stored_weights import FLOAT32, StoredWeight, stored_weights
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.adapters import adapters_of, updated_matrices
 from p2pnet.graph.catalogue.components import find_component
-from p2pnet.graph.catalogue.shapes import as_int, matrices
+from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import JSON_BYTES_MAX, from_json, packed_as
 from p2pnet.graph.settings import WEIGHTS
@@ -104,10 +104,10 @@ def merged_weights(
     """Pairs some VNodes' weights, by VNODE.NAME, with those of their adapters."""
     merged = {name: MergedWeight(weight) for name, weight in weights.items()}
     for vnode, adapter in adapters_of(graph).items():
-        if f"{adapter.id}.lora_A.0" not in weights:
+        if not any(f"{adapter.id}.{name}" in weights for name in adapter.param_shapes):
             continue
         scale = float(adapter.config["alpha"]) / as_int(adapter.config["rank"])  # type: ignore[arg-type]
-        for number, matrix in enumerate(matrices(graph.node(vnode).param_shapes)):
+        for number, matrix in updated_matrices(graph.node(vnode), adapter).items():
             down, up = (merged.pop(f"{adapter.id}.lora_{name}.{number}") for name in "AB")
             update = _Update(down.values(slice(None)), up.values(slice(None)), scale)
             merged[f"{vnode}.{matrix}"] = MergedWeight(weights[f"{vnode}.{matrix}"], update)

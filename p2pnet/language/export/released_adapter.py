@@ -32,6 +32,7 @@ from p2pnet.language.export.base_model import ADAPTER_KEY, base_model_of, named
 from p2pnet.language.export.frozen_network import Merge
 from p2pnet.language.import_export import download_bytes, files_of, prepare_bytes
 from p2pnet.language.models.config_json import CONFIG, parse_object
+from p2pnet.language.module_paths import module_paths
 from p2pnet.log.frozen import States
 
 LORA_BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
@@ -48,6 +49,7 @@ class ReleasedAdapter:
         model_digest, size_bytes: of the adapter's weights, and of their encoding as one state.
         key_vnode: the VNode whose merged state gives the key.
         dataset: the id of the encrypted weights.
+        target_modules: see `Settings`. It is not written if it is empty.
     """
 
     rank: int
@@ -58,6 +60,7 @@ class ReleasedAdapter:
     size_bytes: int
     key_vnode: str
     dataset: str = ""
+    target_modules: str = ""
 
     @classmethod
     def of(cls, files: Mapping[str, str]) -> Self | None:
@@ -65,6 +68,8 @@ class ReleasedAdapter:
         found = parse_object(CONFIG, files.get(CONFIG, "{}")).get(ADAPTER_KEY)
         if found is None:
             return None
+        if isinstance(found, dict):
+            found = {"target_modules": ""} | found
         types = isinstance(found, dict) and {name: type(found[name]) for name in found}
         if types != get_type_hints(cls):
             raise ForgedError("a release's config.json has a damaged description of its adapter")
@@ -72,7 +77,10 @@ class ReleasedAdapter:
 
     def added_to(self, files: Mapping[str, str]) -> dict[str, str]:
         """The text files of a release with this adapter."""
-        config = parse_object(CONFIG, files[CONFIG]) | {ADAPTER_KEY: asdict(self)}
+        description = asdict(self)
+        if not self.target_modules:
+            del description["target_modules"]
+        config = parse_object(CONFIG, files[CONFIG]) | {ADAPTER_KEY: description}
         return {**files, CONFIG: json.dumps(config, indent=2)}
 
     async def is_from(self, merge: Merge) -> bool:
@@ -84,8 +92,12 @@ class ReleasedAdapter:
         self, graph: CompiledGraph, files: Mapping[str, str]
     ) -> tuple[CompiledGraph, dict[str, str]]:
         """Converts the release's graph and text files to those of the adapter's network."""
-        adaptation = Adaptation(self.rank, self.alpha, name=graph.name, max_length=0)
-        return with_adapters(graph, adaptation), named(files, self.base, self.revision)
+        targets = tuple(self.target_modules.split())
+        adaptation = Adaptation(
+            self.rank, self.alpha, name=graph.name, max_length=0, target_modules=targets
+        )
+        paths = module_paths(graph, parse_object(CONFIG, files[CONFIG]))
+        return with_adapters(graph, adaptation, paths), named(files, self.base, self.revision)
 
     async def weights(
         self, session: Session, release: NetworkInfo, states: States
@@ -166,6 +178,7 @@ async def _describe(merge: Merge) -> tuple[ReleasedAdapter, bytes] | None:
         model_digest=await asyncio.to_thread(model_digest, weights),
         size_bytes=len(content),
         key_vnode=max(adapters, key=update),  # one without an update has its base model's state
+        target_modules=merge.graph.target_modules,
     )
     return adapter, content
 

@@ -143,13 +143,20 @@ class AdapterPair:
         weights: the format of p2pnet's base model; peft gets the dequantized values.
     """
 
-    def __init__(self, path: Path, scratch: Path, weights: str = "", context: int = 0) -> None:
+    def __init__(
+        self,
+        path: Path,
+        scratch: Path,
+        weights: str = "",
+        context: int = 0,
+        targets: tuple[str, ...] = (),
+    ) -> None:
         from peft import PeftModel
 
         checkpoint = open_checkpoint(path)
         base, plan = network_of(checkpoint, "lm", context, weights)
         self._files, self._scratch = checkpoint.files, scratch
-        self._graph = with_adapters(base, Adaptation(RANK, lr=LR))
+        self._graph = with_adapters(base, Adaptation(RANK, lr=LR, target_modules=targets))
         self._states = dict(States(base, checkpoint, plan))
         if base.weights != checkpoint.weights:
             path = scratch / "dequantized"

@@ -24,11 +24,16 @@ def random_state(adapter: Node, size: float = 0.1) -> bytes:
 
 
 def adapted_runner(
-    checkpoint: Checkpoint, weights: str = "", rank: int = 3, kernels: bool = True, context: int = 0
+    checkpoint: Checkpoint,
+    weights: str = "",
+    rank: int = 3,
+    kernels: bool = True,
+    context: int = 0,
+    targets: tuple[str, ...] = (),
 ) -> StageRunner:
     """A runner with all VNodes of a checkpoint's LoRA network."""
     base, plan = network_of(checkpoint, "lm", context, weights)
-    graph = with_adapters(base, Adaptation(rank))
+    graph = with_adapters(base, Adaptation(rank, target_modules=targets))
     states = dict(States(base, checkpoint, plan))
     states |= {node.id: random_state(node) for node in adapters_of(graph).values()}
     made = StageRunner(graph, graph.vnodes())

@@ -19,6 +19,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.language.adapters import AdapterFile, write_adapter
 from p2pnet.language.checkpoints.checkpoint import Checkpoint, open_checkpoint
 from p2pnet.language.import_export import States, network_of
+from p2pnet.language.module_paths import module_paths
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -37,14 +38,16 @@ class Tuned:
     def __init__(self, path: Path, how: Adaptation) -> None:
         self.checkpoint: Checkpoint = open_checkpoint(path)
         whole, plan = network_of(self.checkpoint, "lm")
-        self.graph = with_adapters(whole, how)
+        self.graph = with_adapters(whole, how, module_paths(whole, self.checkpoint.config))
         self.states = dict(States(whole, self.checkpoint, plan))
 
     @classmethod
     def from_file(cls, path: Path, adapter: Path) -> Tuned:
         """Loads a saved adapter."""
         file = AdapterFile(adapter)
-        made = cls(path, Adaptation(file.rank, file.alpha, LR))
+        checkpoint = open_checkpoint(path)
+        targets = file.target_modules(network_of(checkpoint, "lm")[0], checkpoint.files)
+        made = cls(path, Adaptation(file.rank, file.alpha, LR, target_modules=targets))
         made.states |= file.states(made.graph, made.checkpoint.files)
         return made
 
@@ -68,9 +71,9 @@ class Tuned:
         return outputs(runner, TOKENS)
 
 
-def tuned_at(path: Path) -> Tuned:
+def tuned_at(path: Path, targets: tuple[str, ...] = ()) -> Tuned:
     """A checkpoint with a random adapter."""
-    tuned, random = Tuned(path, Adaptation(3, 5)), np.random.default_rng(0)
+    tuned, random = Tuned(path, Adaptation(3, 5, target_modules=targets)), np.random.default_rng(0)
     for node in adapters_of(tuned.graph).values():
         shapes = node.param_shapes.items()
         tensors = {
