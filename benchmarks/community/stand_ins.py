@@ -23,6 +23,7 @@ from benchmarks.community.costs import TRAINING, Meter, MeteredCompute
 from p2pnet.base.driver import loop_time
 from p2pnet.compute.state import PARAM, encode_state, view_state
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.frozen_graphs import merged_graph
 from p2pnet.graph.round_needs import WEIGHT_BYTES, trained_values
 from p2pnet.graph.stages import stages_of
 from p2pnet.language.export import frozen_network
@@ -61,7 +62,7 @@ def _state(seed: str, size_bytes: int) -> bytes:
 def without_arithmetic(meter: Meter, graph: CompiledGraph, scale: int) -> Iterator[None]:
     """Replaces inner loops, hosted VNodes and merges, within the `with` block."""
     statements = Journal.statements
-    release = cache(partial(frozen_network.merged_graph, graph, "release"))
+    release = cache(partial(merged_graph, graph, "release"))
 
     def merged_state(graph: CompiledGraph, vnode: str, *_: object) -> bytes:
         return _state(f"merged {vnode}", release().node(vnode).state_bytes // scale)

@@ -373,7 +373,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         Args:
             step: the step of an earlier commit; by default the latest commit.
             weights: "float32", "bfloat16", "int8" or "int4". By default as in this network, but
-                "int8" for an adapter of "int4".
+                "int8" for the "int4" matrices that its adapter changes.
             progress: called with the number of VNodes that are merged and stored, and their total.
 
         Raises:

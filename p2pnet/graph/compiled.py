@@ -75,6 +75,12 @@ class Node:
     codec: str = ""  # for its output on the wire; "": the network's
     buffers: Mapping[str, TensorSpec] = field(default_factory=dict)  # by torch's names
     frozen: bool = False  # its weights and buffers never change
+    in_int8: tuple[str, ...] = ()  # the matrices that an int4 network has in int8
+
+    @property
+    def int8_values(self) -> int:
+        """The number of values in the matrices `in_int8`."""
+        return sum(math.prod(self.param_shapes[name]) for name in self.in_int8)
 
 
 @dataclass(frozen=True, slots=True)
@@ -409,7 +415,7 @@ class CompiledGraph(Settings):
 
 EARLIER_LABELS = tuple(key for key in dataclasses.fields(CompiledGraph) if not key.compare)
 FIRST_SETTINGS = ("learning", "seed", "micro_batches", "cut_every")
-_LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
+_LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen", "in_int8")
 _LATER_CONFIG = {
     "class_dim": 1, "weight": (), "ignore_index": IGNORED, "scale": 0.0, "mask": "where",
     "padding_idx": -1, "turned": 0, "gated": False, "sinks": False,

@@ -27,7 +27,7 @@ from p2pnet.graph.catalogue.functions import CONSTANTS_MAX
 from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import find_loss, find_optimizer
 from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS, program_of, scratch_bytes
-from p2pnet.graph.catalogue.shapes import ShapeError, as_shape, show
+from p2pnet.graph.catalogue.shapes import Shape, ShapeError, as_shape, show
 from p2pnet.graph.compiled import (
     EARLIER_LABELS,
     FIRST_SETTINGS,
@@ -271,7 +271,9 @@ def _compile_node(
     kind = find_optimizer(optimizer.type)
     stays_quantized = not settings.trainable or (settings.is_packed and draft.frozen)
     weights = packed_as(component, settings.weights if stays_quantized else "float32", draft.type)
-    param_bytes = values * WEIGHTS[weights] // 8
+    in_int8 = _in_int8(draft, component, params, settings)
+    int8_values = sum(math.prod(params[name]) for name in in_int8) if stays_quantized else 0
+    param_bytes = (values - int8_values) * WEIGHTS[weights] // 8 + int8_values
     kept = param_bytes // DTYPE_BYTES[DTYPE]
     frozen = draft.frozen and settings.trainable and bool(params or buffers)
     if settings.trainable and not frozen:
@@ -300,7 +302,18 @@ def _compile_node(
         codec=draft.codec,
         buffers=buffers,
         frozen=frozen,
+        in_int8=in_int8,
     )
+
+
+def _in_int8(
+    draft: Draft, component: Component, params: Mapping[str, Shape], settings: Settings
+) -> tuple[str, ...]:
+    """Those of a draft's `in_int8` that would otherwise be int4, in the parameters' order."""
+    if packed_as(component, settings.weights, draft.type) != "int4":
+        return ()
+    listed = set(draft.in_int8)
+    return tuple(name for name, shape in params.items() if name in listed and len(shape) == 2)
 
 
 def _partly_frozen(graph: CompiledGraph) -> CompiledGraph:
@@ -457,5 +470,7 @@ def _draft(data: object) -> Draft:
         for key, kind in (("group", str), ("tied", str), ("codec", str), ("frozen", bool))
         if key in data
     }
+    if "in_int8" in data:
+        later["in_int8"] = tuple(map(str, _get(data, "in_int8", list)))
     id, layer_type = _get(data, "id", str), _get(data, "type", str)
     return Draft(id, layer_type, _get(data, "config", dict), tuple(inputs), **later)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.frozen_graphs import merged_bytes
 from p2pnet.graph.memory import KERNEL_BYTES, host_bytes
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.streaming import streamed_vnodes, streaming_bytes
@@ -26,7 +27,6 @@ PROCESS_BYTES = 370 << 20  # an idle node with torch, which `--memory` does not 
 
 _STARTS_KEPT = DELTAS_MAX + 2  # the recent starting weights, and those that are being made
 _WITH_HEADERS = 1.08  # of packets, and their acknowledgements
-_MERGED_INT4 = 1.5  # a release has int8 where an adapter is merged into int4
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +118,7 @@ def trusted_needs(
     """
     values, frozen = trained_values(graph), frozen_bytes(graph)
     lasting = frozen + (graph.keep + kept) * state_bytes(graph) * values
-    release = (
-        round(frozen * (_MERGED_INT4 if graph.weights == "int4" else 1)) + WEIGHT_BYTES * values
-    )
+    release = merged_bytes(graph) + WEIGHT_BYTES * values
     if trainers:
         pinned = UNCOMMITTED_MAX * (state_bytes(graph) + trainers * DELTA_BYTES)
         pinned += _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES)

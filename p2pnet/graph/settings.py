@@ -87,6 +87,7 @@ class Draft:
     tied: str = ""  # the Embedding whose weight it shares
     codec: str = ""  # for its output on the wire; "": the network's
     frozen: bool = False  # its weights never change
+    in_int8: tuple[str, ...] = ()  # the matrices that an int4 network has in int8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

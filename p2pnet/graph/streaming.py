@@ -70,8 +70,10 @@ def _frozen_bytes(graph: CompiledGraph) -> int:
         resident += _unquantized_bytes(node)
         if (layer := streamed[node.id]) is not None:
             layers[layer] += node.state_bytes
-            largest = max(largest, *map(math.prod, node.param_shapes.values()))
-    return resident + 2 * max(layers.values(), default=0) + largest * WEIGHTS[graph.weights] // 8
+            for name, shape in node.param_shapes.items():
+                bits = WEIGHTS["int8" if name in node.in_int8 else graph.weights]
+                largest = max(largest, math.prod(shape) * bits // 8)
+    return resident + 2 * max(layers.values(), default=0) + largest
 
 
 def _unquantized_bytes(node: Node) -> int:

@@ -131,7 +131,7 @@ async def adapt(
         lr = usual_lr(wanted) if theirs is None else theirs.optimizer.config["lr"]
         config = {**wanted.optimizer.config, "lr": lr}
         wanted = replace(wanted, optimizer=replace(wanted.optimizer, config=config))
-    if warning := await release_warning(session, graph):
+    if warning := await release_warning(session, graph, wanted):
         logger.warning("%s", warning)
     initial = learned(wanted)
     if known is not None and theirs is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from p2pnet.base.memory_advice import FitsWithError
@@ -15,7 +15,7 @@ from p2pnet.errors import SpecError
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import changed
+from p2pnet.graph.compiler import changed, draft_of
 from p2pnet.graph.memory import LONGEST, headroom_bytes, host_bytes, shareable_bytes
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.settings import WEIGHTS, Settings
@@ -71,8 +71,12 @@ async def suggesting_format(session: Session) -> AsyncIterator[None]:
     try:
         yield
     except NoRoomError as error:
-        choice = await choose_format(session, error.graph)
-        if not choice.fits or choice.weights == error.graph.weights:
+        graph = error.graph
+        if any(node.in_int8 for node in graph.nodes):  # `--weights int4` makes those int4 too
+            nodes = [replace(draft_of(node), in_int8=()) for node in graph.nodes]
+            graph = changed(graph, graph, nodes=nodes)
+        choice = await choose_format(session, graph)
+        if not choice.fits or (choice.weights == graph.weights and graph is error.graph):
             raise
         raise FitsWithError({"weights": choice.weights}, str(error)) from None
 

@@ -111,7 +111,7 @@ async def plan_adapter(
             "weights": graph.weights, "context": graph.context, "max_length": graph.max_length,
         }  # fmt: skip
         return found | {"alternatives": await _alternatives(model, graph.max_length, plan)}
-    if warning := await release_warning(session, model.graph):
+    if warning := await release_warning(session, model.graph, graph):
         found["release_warning"] = warning
     if data is None or epoch is None:
         return found

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import numpy as np
 import pytest
-from charter_club import STEP, founded
+from charter_club import STEP, Club, founded
+from model_families import MIXTURE, saved
 from released_models import TOKENS, X, trained
 from released_models import model as model
 
+from p2pnet import AsyncNetwork
+from p2pnet.client.release_checks import committed
 from p2pnet.community.releases import releases
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.memory import sharing_key
 from p2pnet.language.export import base_model, directory, frozen_network, released_adapter
 from p2pnet.language.export.lora_merge import _Update
 
@@ -93,6 +99,59 @@ async def test_a_merged_release_still_exports_its_adapter(model: Path, tmp_path:
         assert not any(weight.tobytes() in public for weight in wanted.values())
 
 
+@pytest.mark.more
+async def test_a_mixture_s_release_shares_what_is_unchanged(model: Path, tmp_path: Path) -> None:
+    sizes = {"vocab_size": 384, "num_hidden_layers": 1, "moe_intermediate_size": 32}
+    saved(mixture := tmp_path / "mixture", "qwen3_moe", MIXTURE | sizes | {"norm_topk_prob": True})
+    for name in ("tokenizer.json", "tokenizer_config.json"):
+        shutil.copy(model / name, mixture)
+    async with founded(tmp_path) as club:
+        base = await club.ann.import_model(mixture, name="lm", weights="int4")
+        adapter = await base.adapter(2, lr=0.02, target_modules=["q_proj", "v_proj"])
+        await adapter.train((TOKENS, TOKENS), batch_size=8)
+        wanted = await adapter.export(tmp_path / "trained")
+        assert (await club.decide(release=STEP, of=adapter.name))["stage"] == "decided"
+        release = await club.eve.network(club.charter)
+
+        before, after = await sharing_keys(club, base), await sharing_keys(club, release)
+        assert [vnode for vnode in after if after[vnode] != before[vnode]] == ["layers.0.self_attn"]
+        assert after["layers.0.mlp.experts0"]
+        exact = await adapter(X)
+        assert np.abs(await release(X) - exact).mean() < np.abs(await base(X) - exact).mean() / 5
+
+        assert (await release.export(tmp_path / "released")).model_digest == wanted.model_digest
+        configs = [tmp_path / name / "adapter_config.json" for name in ("trained", "released")]
+        assert configs[0].read_text() == configs[1].read_text()
+        for weights in ("", "int4", "int8"):
+            await release.export(path := tmp_path / f"lm{weights}.gguf", weights=weights)
+            await club.eve.verify_release(path, club.charter)
+        await base.export(tmp_path / "base.gguf")
+        with pytest.raises(UsageError, match="is not the release"):
+            await club.eve.verify_release(tmp_path / "base.gguf", club.charter)
+
+
+async def sharing_keys(club: Club, network: AsyncNetwork) -> dict[str, bytes]:
+    """Equal keys mean equal states, which a host holds once on its disk and in its memory."""
+    graph = await network.graph()
+    _, states = await committed(club.ann.session, network.info, graph)
+    return {vnode: sharing_key(graph, vnode, ref.digest) for vnode, ref in states.items()}
+
+
+@pytest.mark.medium
+async def test_an_earlier_int8_release_of_int4_is_signed(model: Path, tmp_path: Path) -> None:
+    async with founded(tmp_path) as club:
+        adapter = await trained(club, model, weights="int4")
+        with mock.patch.object(releases, "Merge", partial(frozen_network.Merge, weights="int8")):
+            proposal = await club.ann.propose(release=STEP, of=adapter.name)
+        assert (await club.bob.sign(proposal["id"]))["stage"] == "decided"
+        release = await club.eve.network(club.charter)
+        assert (await release.graph()).weights == "int8"
+        await club.eve.verify_release(charter=club.charter)
+        assert (await release(X)).shape == (await adapter(X)).shape
+        again = await releases.release(club.ann.session, club.ann.owner(), adapter.info, STEP, {})
+        assert again.network_id == release.info.network_id
+
+
 async def test_governors_notice_another_adapter(model: Path, tmp_path: Path) -> None:
     async with founded(tmp_path) as club:
         adapter = await trained(club, model)
@@ -146,7 +205,7 @@ async def test_a_second_generation_trains_on_the_first(model: Path, tmp_path: Pa
         with pytest.raises(RefusedError):
             await (await club.eve.network(adapter.name)).merge("stolen")
         merged = await adapter.merge("lm2")
-        assert (await merged.graph()).weights == "int8"
+        assert (await merged.graph()).weights == "int4"
         wanted, before = await adapter(X), await (await club.ann.network("lm"))(X)
         assert np.abs(await merged(X) - wanted).mean() < np.abs(before - wanted).mean() / 10
         with pytest.raises(RefusedError):

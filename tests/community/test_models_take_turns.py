@@ -19,8 +19,9 @@ from p2pnet.base.tasks import cancel_all
 from p2pnet.community.releases import release_pruning
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.graph import memory
+from p2pnet.graph.frozen_graphs import merged_graph
 from p2pnet.language import release_memory
-from p2pnet.language.export.frozen_network import Merge, merged_graph
+from p2pnet.language.export.frozen_network import Merge
 from p2pnet.orchestrator.displacement import RECLAIM_AFTER_S
 from p2pnet.orchestrator.recovery import DISPLACED_RETRY_S
 from p2pnet.training import job_memory
@@ -165,7 +166,7 @@ async def test_plan_and_train_warn_of_a_release_that_will_not_fit(
         assert "`p2pnet join --memory 2.2GiB`" in plan["release_warning"]
         assert plan["release_warning"] in caplog.text
         merged = merged_graph(await adapter.graph(), "release")
-        assert release_memory.release_bytes(await club.network.graph()) == memory.host_bytes(merged)
+        assert release_memory.release_bytes(await adapter.graph()) == memory.host_bytes(merged)
 
 
 async def test_an_old_candidate_is_deleted_with_the_next_one(

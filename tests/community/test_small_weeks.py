@@ -64,8 +64,8 @@ class Weeks(Club):
         examples = (example(*each) for each in replies.items())
         await self.founder.propose(add_data=await contribute(self.bob, *examples))
 
-    async def week(self, name: str, **options: Any) -> AsyncNetwork:
-        tuned = await self.base.fine_tune(adapter=ADAPTER, name=name, **options)
+    async def week(self, name: str, adapter: str = ADAPTER, **options: Any) -> AsyncNetwork:
+        tuned = await self.base.fine_tune(adapter=adapter, name=name, **options)
         await self.founder.propose(release="latest", of=name, compare=False)
         return tuned
 
@@ -83,14 +83,16 @@ class Weeks(Club):
 
 
 @asynccontextmanager
-async def after_a_week(path: Path, nodes: str = "a") -> AsyncIterator[Weeks]:
+async def after_a_week(
+    path: Path, nodes: str = "a", adapter: str = ADAPTER
+) -> AsyncIterator[Weeks]:
     async with FedSwarm(path / "swarm", nodes) as swarm:
         club, facts = Weeks(swarm, "a"), list(FIRST.items())
         club.founder.session.reply_cache = path / "replies"
         club.base = await club.founder.import_model(write_model(path / "model"), name="lm")
         await club.add("faq", dict(facts[:4]))
         await club.save(dict(facts[4:]))
-        await club.week("week1")
+        await club.week("week1", adapter)
         yield club
 
 
@@ -121,6 +123,23 @@ async def test_small_weeks_continue_until_the_data_has_grown(
         planned = await club.plan()
         assert (planned["continues"], planned["steps"] >= recipe.RECIPE_STEPS_MIN) == (None, True)
         assert "from lm, since 3 examples would be added to the 8 of the last" in caplog.text
+
+
+async def test_an_adapter_with_targets_is_continued_by_one_with_the_same(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    adapter = f"{ADAPTER},target_modules=v_proj,o_proj,up_proj,down_proj"
+    async with after_a_week(tmp_path, adapter=adapter) as club:
+        await club.add("data2", {"iii?": "8"})
+        assert (await club.plan())["continues"] is None
+        assert "has other settings" in caplog.text
+        tuned = await club.week("week2", adapter)
+        assert begun((await tuned.status()).job.begin).rehearsal.keeps_base
+        known = FIRST | {"iii?": "8"}
+        assert await club.replies(known) == known
+        await (await club.bob.network("club")).export(tmp_path / "exported")
+        card = (tmp_path / "exported" / "README.md").read_text()
+        assert "v_proj, o_proj, up_proj, down_proj" in card.replace("\\", "")
 
 
 async def test_any_other_week_starts_from_the_base(

@@ -19,8 +19,8 @@ from p2pnet.client import submission
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.graph.adapters import parse_adaptation
 from p2pnet.graph.compiler import from_json
+from p2pnet.graph.frozen_graphs import frozen, merged_graph
 from p2pnet.graph.spec import load_spec
-from p2pnet.language.export.frozen_network import frozen, merged_graph
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

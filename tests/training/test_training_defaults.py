@@ -15,9 +15,9 @@ from small_network import SMALL
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiler import from_json
+from p2pnet.graph.frozen_graphs import frozen
 from p2pnet.graph.spec import load_spec
 from p2pnet.language import adapters, import_export
-from p2pnet.language.export.frozen_network import frozen
 from p2pnet.vnode.training.component_factory import make_component
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -17,7 +17,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.client.exported_files import GGUF, SIGNATURE_FILE
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.client.session import Session
-from p2pnet.compute.quantization import BFLOAT16
+from p2pnet.compute.quantization import BFLOAT16, INT4
 from p2pnet.compute.state import hash_weights
 from p2pnet.data.splits import CARD
 from p2pnet.errors import UsageError, file_errors
@@ -29,7 +29,7 @@ from p2pnet.language.export.earlier_versions import (
     is_earlier_gguf,
     later_files,
 )
-from p2pnet.language.export.gguf_writer import FILE_TYPES
+from p2pnet.language.export.gguf_writer import FILE_TYPES, main_format
 from p2pnet.language.export.provenance import Provenance
 from p2pnet.language.import_export import files_of
 from p2pnet.language.models.config_json import CONFIG, parse_object
@@ -47,19 +47,30 @@ async def check_export(session: Session, release: AsyncNetwork, path: Path) -> N
     file has other tensor names and layouts. It is compared with a fresh export, which is verified.
     """
     if path.suffix.lower() == GGUF or await asyncio.to_thread(path.is_dir):
-        # Beside it, since the system's temporary directory may be in memory.
-        folder = path.parent if os.access(path.parent, os.W_OK) else None
-        with TemporaryDirectory(prefix=".p2pnet-", dir=folder) as directory:
-            fresh = Path(directory) / f"release{path.suffix}"
-            await release.export(fresh, **await asyncio.to_thread(_options_of, path))
-            graph = await release.graph()
-            stored = await files_of(session, graph)
-            why = await asyncio.to_thread(difference, path, fresh, graph.name, stored)
+        graph, options = await release.graph(), await asyncio.to_thread(_options_of, path)
+        # A GGUF file's label does not tell int4's default mix of formats from a single format.
+        may_be_mixed = graph.weights == INT4 and options.get("weights") == main_format(graph)
+        if may_be_mixed and not await _difference_from_export(session, release, path, {}):
+            return
+        why = await _difference_from_export(session, release, path, options)
     else:
         digest, signed = await asyncio.to_thread(file_digest, path), signed_digest(release.info)
         why = "" if digest == signed else f"its model digest is {digest}, but {signed} was signed"
     if why:
         raise UsageError(f"{path} is not the release {release.name}: {why}")
+
+
+async def _difference_from_export(
+    session: Session, release: AsyncNetwork, path: Path, options: Mapping[str, Any]
+) -> str:
+    # Beside it, since the system's temporary directory may be in memory.
+    folder = path.parent if os.access(path.parent, os.W_OK) else None
+    with TemporaryDirectory(prefix=".p2pnet-", dir=folder) as directory:
+        fresh = Path(directory) / f"release{path.suffix}"
+        await release.export(fresh, **options)
+        graph = await release.graph()
+        stored = await files_of(session, graph)
+        return await asyncio.to_thread(difference, path, fresh, graph.name, stored)
 
 
 def file_digest(*paths: Path) -> str:

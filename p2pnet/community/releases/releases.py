@@ -26,15 +26,16 @@ from p2pnet.errors import ForgedError, NotFoundError, UsageError
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
+from p2pnet.graph.frozen_graphs import frozen, merged_format, merged_graph
 from p2pnet.graph.spec import with_access
 from p2pnet.inspection.job_json import accuracy_of
 from p2pnet.language.adapters import frozen_states
 from p2pnet.language.export.base_model import named
-from p2pnet.language.export.frozen_network import Merge, frozen, merged_graph
+from p2pnet.language.export.frozen_network import Merge
 from p2pnet.language.export.released_adapter import ReleasedAdapter, prepare_adapter
 from p2pnet.language.import_export import files_of
 from p2pnet.language.models.config_json import CONFIG
-from p2pnet.log.frozen import states_digest
+from p2pnet.log.frozen import States, states_digest
 from p2pnet.log.jobs import best_of
 from p2pnet.log.scores import comparable_scores, score_of
 from p2pnet.log.unverified_updates import caught_text, unverified_of
@@ -88,7 +89,7 @@ async def release(
         made.network_id, made.content = known.network_id, _content(known)
         if allow and _orchestrators(known) != allow:
             raise UsageError(taken)
-        merge = Merge(session, network, graph, states)
+        merge = await _merge_for(session, known, network, graph, states)
         made.model_digest = await _digest_for(session, known, merge)
         if not made.model_digest:
             raise UsageError(taken)
@@ -98,8 +99,9 @@ async def release(
             raise UsageError(taken) from None
         return made
     if adapters_of(graph):
-        await submission.check_fit(session, merged_graph(graph, name), {})  # merging takes minutes
         merge = Merge(session, network, graph, states, inherited=inherited)
+        shared = await merge.shared_states()
+        await submission.check_fit(session, merged_graph(graph, name), shared)  # merging is slow
         known = await _submit_merged(merge, owner, name, access, allow)
         pin = await _pin_of(merge)
     else:
@@ -186,9 +188,12 @@ async def check_proposed(
         graph = from_json((await session.status(trained)).graph)
         try:
             _, states = await committed(session, trained, graph, proposed.step or None)
-            merge = Merge(session, trained, graph, states)
         except NotFoundError as error:
             why_unverified = str(error)
+        else:
+            merge = await _merge_for(
+                session, await _find_new(session, proposed), trained, graph, states
+            )
     released = await _verify_new(session, proposed, graph, await _merged_pin(merge))
     if community is not None:
         _check_community(community, released, proposed)
@@ -301,14 +306,36 @@ async def _verify_new(
     session: Session, made: Release, of: CompiledGraph | None, computed: Pin | None = None
 ) -> NetworkInfo:
     """Like `verify`, for a release that is not in a charter yet; returns its network."""
+    network = await _find_new(session, made)
+    await verify(session, replace(network, release=made), of, computed)
+    return network
+
+
+async def _find_new(session: Session, made: Release) -> NetworkInfo:
     network = await session.look_up(made.network_id)
     if network is None:
         raise NotFoundError(
             f"no online peer has the release {made.name}, so it cannot be verified: try again "
             "when its hosts are back"
         )
-    await verify(session, replace(network, release=made), of, computed)
     return network
+
+
+async def _merge_for(
+    session: Session,
+    release: NetworkInfo,
+    trained: NetworkInfo,
+    graph: CompiledGraph,
+    states: States,
+) -> Merge:
+    """The merge of a commit with which an existing release is compared."""
+    released = from_json((await session.status(release)).graph)
+    return Merge(session, trained, graph, states, _format_of(released, graph))
+
+
+def _format_of(release: CompiledGraph, trained: CompiledGraph) -> str:
+    """`Merge.weights` for a release. Before 0.8.0, that of int4 weights was int8 throughout."""
+    return "int8" if (trained.weights, release.weights) == ("int4", "int8") else ""
 
 
 async def _merged_pin(merge: Merge | None) -> Pin | None:
@@ -323,7 +350,8 @@ async def _pin_of(merge: Merge) -> Pin:
 
     cache = await asyncio.to_thread(ReplyCache.named, merge.session.reply_cache, "merges")
     states = states_digest({vnode: ref.digest for vnode, ref in merge.states.items()})
-    pin = await cache.get([merge.graph.to_json().decode(), states.hex()], merged)
+    weights = merged_format(merge.graph, merge.weights)
+    pin = await cache.get([merge.graph.to_json().decode(), states.hex(), weights], merged)
     await asyncio.to_thread(cache.save)
     return Pin.FromString(bytes(pin))
 
@@ -347,8 +375,8 @@ async def _digest_for(session: Session, release: NetworkInfo, trained: Merge) ->
 async def _has_layers(session: Session, release: CompiledGraph, trained: CompiledGraph) -> bool:
     if not _is_merged(release, trained):
         return _layers(release) == _layers(trained)
-    merged = replace(merged_graph(trained, release.name), tokenizer=release.tokenizer)
-    if _layers(release) != _layers(merged):
+    merged = merged_graph(trained, release.name, _format_of(release, trained))
+    if _layers(release) != _layers(replace(merged, tokenizer=release.tokenizer)):
         return False
     files = named(await files_of(session, trained), release.name)
     found = await files_of(session, release)

@@ -12,10 +12,11 @@ from typing import Protocol
 from p2pnet.client.exported_files import GGUF, Exported
 from p2pnet.compute.quantization import INT4, INT8
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.frozen_graphs import merged_format
 from p2pnet.hops.tensors import Array
 from p2pnet.language.export.directory import DirectoryWriter
 from p2pnet.language.export.gguf_writer import GgufWriter
-from p2pnet.language.export.lora_merge import MergedWeight, merged_format, merged_weights
+from p2pnet.language.export.lora_merge import MergedWeight, merged_weights
 from p2pnet.language.export.modelfile import write_modelfile
 from p2pnet.language.export.provenance import Provenance
 from p2pnet.language.export.staging import staged
@@ -60,7 +61,7 @@ async def write_checkpoint(
 
     Args:
         files: the network's text files.
-        weights: their format; by default float32 in a directory, and `merged_format` in GGUF.
+        weights: their format; by default float32 in a directory, and as in `merged_graph` in GGUF.
         verify: called with the model digest; if it raises, nothing is written.
         progress: called with the number of tensors that are written, and their total.
 
@@ -72,7 +73,7 @@ async def write_checkpoint(
     writer: CheckpointWriter
     if is_file:
         is_int4 = graph.weights == merged_format(graph, weights) == INT4
-        wider = await _in_int8(stream.again()) if is_int4 else ()
+        wider = await _imported_in_int8(graph, stream.again()) if is_int4 else ()
         writer = await asyncio.to_thread(GgufWriter, graph, stream.groups, files, weights, wider)
     else:
         writer = await asyncio.to_thread(DirectoryWriter, graph, stream.groups, files, weights)
@@ -95,6 +96,7 @@ async def write_checkpoint(
     return exported
 
 
-async def _in_int8(stream: WeightStream) -> set[str]:
-    """A separate pass, since GGUF's header has each tensor's type."""
-    return {name async for some in stream for name in some if some[name].kind == INT8}
+async def _imported_in_int8(graph: CompiledGraph, stream: WeightStream) -> set[str]:
+    """The int8 weights that the graph does not list. GGUF's header needs each tensor's type."""
+    found = {name async for some in stream for name in some if some[name].kind == INT8}
+    return found - {f"{node.id}.{name}" for node in graph.nodes for name in node.in_int8}

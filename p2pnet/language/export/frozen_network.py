@@ -17,16 +17,15 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import Delta, LazyState, held_state
 from p2pnet.data.labels import NAMELESS
 from p2pnet.graph.adapters import adapters_of
-from p2pnet.graph.catalogue.losses_and_optimizers import MUON
-from p2pnet.graph.compiled import CompiledGraph, Optimizer
-from p2pnet.graph.compiler import changed, draft_of, from_json
-from p2pnet.graph.settings import FORWARD_ONLY, TRAIN, Settings
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
+from p2pnet.graph.frozen_graphs import merged_graph
 from p2pnet.graph.spec import with_access
 from p2pnet.graph.swarm_defaults import inherited_access
 from p2pnet.language.export.base_model import named
 from p2pnet.language.export.lora_merge import (
     format_of,
-    merged_format,
+    merged_format_of,
     merged_state,
     patch_for,
 )
@@ -39,45 +38,6 @@ from p2pnet.v1.log_pb2 import Inheritance
 from p2pnet.v1.records_pb2 import Pin
 
 _CACHED_ADAPTERS_BYTES_MAX = 256 << 20
-_KEPT = (  # the settings that a frozen network keeps; the others only concern training
-    "learning", "seed", "micro_batches", "batch_max", "codec", "may_train", "may_infer",
-    "may_export", "context", "weights", "tokenizer",
-)  # fmt: skip
-
-
-def frozen(graph: CompiledGraph, name: str) -> CompiledGraph:
-    """Returns the same graph under another name, made untrainable. Raises SpecError."""
-    nodes = [replace(draft_of(node), frozen=False) for node in graph.nodes]
-    return changed(graph, _settings(graph), name=name, nodes=nodes, optimizer=_optimizer(graph))
-
-
-def merged_graph(graph: CompiledGraph, name: str, weights: str = "") -> CompiledGraph:
-    """Like `frozen`, without the adapters, and with weights in `merged_format`."""
-    adapters = {node.id for node in adapters_of(graph).values()}
-    nodes = [
-        replace(
-            draft_of(node),
-            inputs=tuple(ref for ref in node.inputs if ref not in adapters),
-            frozen=False,
-        )
-        for node in graph.nodes
-        if node.id not in adapters
-    ]
-    settings = replace(_settings(graph), weights=merged_format(graph, weights))
-    if graph.context:  # like an imported model, it reserves memory for one sequence at a time
-        settings = replace(settings, batch_max=1, micro_batches=1)
-    return changed(graph, settings, name=name, nodes=nodes, optimizer=_optimizer(graph))
-
-
-def _optimizer(graph: CompiledGraph) -> Optimizer:
-    """A frozen network's optimizer is unused, but stored releases have hashed this choice."""
-    return Optimizer("SGD", {}) if graph.optimizer.type == MUON else graph.optimizer
-
-
-def _settings(graph: CompiledGraph) -> Settings:
-    experts = FORWARD_ONLY if graph.experts == TRAIN else graph.experts
-    kept = {name: getattr(graph, name) for name in _KEPT}
-    return Settings(trainable=False, experts=experts, **kept)
 
 
 @dataclass(slots=True)
@@ -86,7 +46,7 @@ class Merge:
 
     Attributes:
         network, graph, states: the trained network, and one of its commits.
-        weights: the merged network's format; "": `merged_format`.
+        weights: one format for all merged weights; "": see `merged_graph`.
         inherited: what the merged network takes over, if it is submitted.
     """
 
@@ -155,11 +115,8 @@ class Merge:
         if files := files or await self.files(name):
             dataset, upload = await prepare_files(session, owner, files)
             wanted = replace(wanted, tokenizer=dataset)
-        # Peers serve restricted states only to the trained network's hosts.
-        shared = not has_guarded_states(await session.status(network), self.graph)
-        vnodes = self._vnodes()
-        kept = {v: self.states[v] for v in vnodes if shared and self._is_unchanged(v)}
-        changing = [vnode for vnode in vnodes if vnode not in kept]
+        kept = await self.shared_states()
+        changing = [vnode for vnode in self._vnodes() if vnode not in kept]
         new: submission.States = {vnode: partial(self.state, vnode) for vnode in changing}
         if self._pin and not self.weights and await self._stays_in_community():
             graph_json = self.graph.to_json()
@@ -177,6 +134,13 @@ class Merge:
             inherited=self.inherited,
             stored=lambda vnode: progress(next(done), len(new)),
         )  # fmt: skip
+
+    async def shared_states(self) -> dict[str, BlobRef]:
+        """The unchanged states that the merged network takes from the trained one's holders."""
+        # Peers serve restricted states only to the trained network's hosts.
+        if has_guarded_states(await self.session.status(self.network), self.graph):
+            return {}
+        return {vnode: self.states[vnode] for vnode in self._vnodes() if self._is_unchanged(vnode)}
 
     async def _stays_in_community(self) -> bool:
         policy = await self.session.policy()
@@ -206,10 +170,10 @@ class Merge:
         graph, node = self.graph, self.graph.node(vnode)
         if not graph.is_frozen(vnode) or vnode in adapters_of(graph):
             return False
-        formats = graph.weights, merged_format(graph, self.weights)
         return all(
-            len({format_of(node, shape, weights) for weights in formats}) == 1
-            for shape in node.param_shapes.values()
+            merged_format_of(graph, vnode, name, self.weights)
+            == format_of(node, name, graph.weights, node.in_int8)
+            for name in node.param_shapes
         )
 
 

@@ -13,14 +13,16 @@ from gguf import GGMLQuantizationType as Type
 
 from p2pnet.compute.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES, split
 from p2pnet.compute.stored_weights import FLOAT32
+from p2pnet.graph.catalogue.components import ADAPTER
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.frozen_graphs import merged_format, merged_in_int8
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.gguf_names import CONVOLUTIONS, reordered, source_of
 from p2pnet.language.export import gguf_architecture
 from p2pnet.language.export.gguf_vocabulary import vocabulary_of
-from p2pnet.language.export.lora_merge import MergedWeight, format_of, merged_format
+from p2pnet.language.export.lora_merge import MergedWeight, merged_format_of
 from p2pnet.language.export.provenance import Provenance
-from p2pnet.language.export.tensor_layout import Tensor, tensors_of
+from p2pnet.language.export.tensor_layout import Param, Tensor, tensors_of
 from p2pnet.language.models.architecture import Design
 from p2pnet.language.models.config_json import CONFIG, parse_object
 from p2pnet.language.models.families import design
@@ -54,7 +56,8 @@ class GgufWriter:
         wider: Collection[str] = (),
     ) -> None:
         config = parse_object(CONFIG, files[CONFIG])
-        self._kind, self._model = merged_format(graph, weights), gguf_architecture.describe(config)
+        self._graph, self._weights = graph, weights
+        self._model = gguf_architecture.describe(config)
         architecture = self._model.architecture
 
         def laid_out(plan: Design) -> list[Tensor]:
@@ -67,7 +70,7 @@ class GgufWriter:
         self.tensors = laid_out(design(self._config))
         self._types = {tensor.name: self._type_of(tensor, wider) for tensor in self.tensors}
         self._file = gguf.GGUFWriter(None, architecture)
-        self._file.add_file_type(FILE_TYPES[self._kind])
+        self._file.add_file_type(FILE_TYPES[main_format(graph, weights)])
         self._file.add_quantization_version(gguf.GGML_QUANT_VERSION)
         values = {f"{architecture}.{key}": value for key, value in self._model.values.items()}
         values |= vocabulary_of(files, architecture, shapes["token_embd.weight"][0], graph.name)
@@ -113,7 +116,7 @@ class GgufWriter:
 
     def _type_of(self, tensor: Tensor, wider: Collection[str]) -> Type:
         """As in a network of this format; bfloat16 where rows do not divide into blocks."""
-        kinds = {format_of(param.node, param.shape, self._kind) for param in tensor.params}
+        kinds = set(map(self._format_of, tensor.params))
         if FLOAT32 in kinds or tensor.name.endswith("gate_inp_shexp.weight"):
             return Type.F32
         widths = [param.shape[1] for param in tensor.params]
@@ -121,8 +124,12 @@ class GgufWriter:
             widths.append(self._config["linear_value_head_dim"])
         if any(width % GROUP for width in widths):
             return Type.BF16
-        is_wider = any(param.name in wider for param in tensor.params)
+        is_wider = INT8 in kinds or any(param.name in wider for param in tensor.params)
         return Type.Q8_0 if is_wider else TYPES[kinds.pop()]
+
+    def _format_of(self, param: Param) -> str:
+        name = param.name.removeprefix(f"{param.node.id}.")
+        return merged_format_of(self._graph, param.node.id, name, self._weights)
 
     def _permuted(self, name: str, array: Array) -> Array:
         """Undoes `reordered`."""
@@ -132,6 +139,17 @@ class GgufWriter:
         rows = np.arange(len(array))
         order = reordered(name, rows, self._config)
         return array if order is rows else array[np.argsort(order)]
+
+
+def main_format(graph: CompiledGraph, weights: str = "") -> str:
+    """The format by which a file is labelled: int8 if merging gives most values that format."""
+    total = in_int8 = 0
+    for node in graph.nodes:
+        if node.type != ADAPTER and not node.tied:
+            sizes = {name: math.prod(shape) for name, shape in node.param_shapes.items()}
+            total += sum(sizes.values())
+            in_int8 += sum(sizes[name] for name in merged_in_int8(graph, node.id, weights))
+    return INT8 if 2 * in_int8 > total else merged_format(graph, weights)
 
 
 def _squeezed(tensor: Tensor) -> tuple[int, ...]:

@@ -11,7 +11,7 @@ with Limited Numerical Precision", ICML 2015).
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Self
@@ -28,7 +28,7 @@ from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import JSON_BYTES_MAX, from_json, packed_as
-from p2pnet.graph.settings import WEIGHTS
+from p2pnet.graph.frozen_graphs import merged_format, merged_in_int8
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.stored_pb2 import MergePatch
 
@@ -119,19 +119,23 @@ def merged_state(
 ) -> bytes:
     """A VNode's state in the merged network, given its own and its adapter's, which may be empty.
 
-    `weights` is the merged network's format; "": `merged_format`.
+    `weights` is one format for all merged weights; "": see `merged_graph`.
     """
     stored = stored_weights(vnode, view_state(base)[0])
     if adapter:
         stored |= stored_weights(adapters_of(graph)[vnode].id, view_state(adapter)[0])
     merged, node = merged_weights(graph, stored), graph.node(vnode)
     tensors = {BUFFER + name: merged[f"{vnode}.{name}"].base.parts[""] for name in node.buffers}
-    for name, shape in node.param_shapes.items():
+    for name in node.param_shapes:
         weight = merged[f"{vnode}.{name}"]
-        kind = format_of(node, shape, merged_format(graph, weights))
+        kind = merged_format_of(graph, vnode, name, weights)
         if not weights and not graph.is_frozen(vnode):
             kind = FLOAT32  # rounding would lose some of what training has changed
-        elif (kind, graph.weights, weight.base.kind) == (INT4, INT4, INT8):
+        elif (kind, graph.weights, weight.base.kind) == (
+            INT4,
+            INT4,
+            INT8,
+        ) and name not in node.in_int8:
             kind = INT8  # see `Checkpoint.kept_as`
         for suffix, part in weight.stored_as(kind).items():
             tensors[f"{PARAM}{name}:{suffix}" if suffix else PARAM + name] = part
@@ -156,8 +160,10 @@ def apply_patch(base: bytes, patch: bytes) -> bytes:
         _check_shapes(graph.node(kept.vnode), base)
         if kept.adapter:
             _check_shapes(adapters_of(graph)[kept.vnode], kept.adapter)
+        # Before 0.8.0, a release of int4 weights also had those without an adapter in int8.
+        weights = INT8 if graph.weights == INT4 and not kept.adapter else ""
         with np.errstate(all="ignore"):  # the result's digest shows whether it is right
-            return merged_state(graph, kept.vnode, base, kept.adapter)
+            return merged_state(graph, kept.vnode, base, kept.adapter, weights)
     except (zlib.error, LookupError, TypeError, ValueError, UsageError) as error:
         raise MalformedError(f"a patch does not fit its base: {str(error)[:200]}") from None
 
@@ -170,15 +176,15 @@ def _check_shapes(node: Node, state: bytes) -> None:
             raise ValueError(f"{node.id}.{name} has another shape")
 
 
-def merged_format(graph: CompiledGraph, wanted: str = "") -> str:
-    """The format of a network's merged weights; raises UsageError for an unknown one."""
-    if wanted and wanted not in WEIGHTS:
-        raise UsageError(f"weights are {', '.join(WEIGHTS)}, not {wanted!r}")
-    # In int4, the noise of stochastic rounding costs much of what an adapter has learned.
-    return wanted or (INT8 if graph.weights == INT4 and adapters_of(graph) else graph.weights)
+def merged_format_of(graph: CompiledGraph, vnode: str, name: str, weights: str = "") -> str:
+    """The format of a VNode's parameter in the `merged_graph` with these `weights`."""
+    in_int8 = merged_in_int8(graph, vnode, weights)
+    return format_of(graph.node(vnode), name, merged_format(graph, weights), in_int8)
 
 
-def format_of(node: Node, shape: tuple[int, ...], weights: str) -> str:
+def format_of(node: Node, name: str, weights: str, in_int8: Collection[str]) -> str:
     """The format of a node's parameter in a frozen network whose format is `weights`."""
+    if name in in_int8:
+        return INT8
     kind = packed_as(find_component(node.id, node.type), weights, node.type)
-    return kind if can_quantize(shape, kind) else FLOAT32
+    return kind if can_quantize(node.param_shapes[name], kind) else FLOAT32
