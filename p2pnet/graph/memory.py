@@ -82,7 +82,8 @@ def ram_beside_gpu_bytes(graph: CompiledGraph, vnodes: Collection[str], *, infer
             # The states before and after a round, and the outer step; or else a snapshot.
             total += 6 * node.param_bytes if graph.rounds else node.state_bytes
         elif graph.weights == "int4" and infers and mode_of(graph).keeps_quantized:
-            total += graph.weight_bytes(vnode)  # the GPU has them only in its kernel's layout
+            # The GPU has int4 matrices only in its kernel's layout.
+            total += graph.weight_bytes(vnode) - node.int8_values
     return min(total, host_bytes(graph, vnodes))
 
 

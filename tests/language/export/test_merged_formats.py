@@ -23,6 +23,7 @@ from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import from_json, packed_as
 from p2pnet.graph.frozen_graphs import merged_bytes, merged_graph
+from p2pnet.graph.memory import ram_beside_gpu_bytes
 from p2pnet.graph.spec import load_spec
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.language.export.lora_merge import apply_patch, merged_state, patch_for
@@ -88,6 +89,12 @@ def test_only_changed_matrices_become_int8() -> None:
 
     exact, base = logits(graph, before), logits(release, before)
     assert np.abs(logits(release, after) - exact).mean() < np.abs(base - exact).mean() / 10
+
+
+def test_a_gpu_needs_no_copy_of_int8_matrices_in_the_main_memory() -> None:
+    release = merged_graph(adapted(), "release")
+    norms_bytes = 2 * 16 * 4
+    assert ram_beside_gpu_bytes(release, [ATTENTION], infers=True) <= norms_bytes
 
 
 def test_a_second_generation_keeps_int8_unless_int4_is_wanted() -> None:
