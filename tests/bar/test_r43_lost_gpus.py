@@ -19,7 +19,7 @@ import pytest
 import round_jobs
 from community_rounds import community, standings
 from community_rounds import train as train_rounds
-from gpu_nodes import install_gpu, stand_in_driver
+from gpu_nodes import fast_float16, install_gpu, stand_in_driver
 from job_swarm import FedSwarm, submitted
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
@@ -120,6 +120,11 @@ async def validated_adapter(path: Path, fault: Fault) -> None:
         assert (job["state"], bool(job["scores"])) == ("done", True)
 
 
+async def adapter_in_float16(path: Path, fault: Fault) -> None:
+    with fast_float16():
+        await validated_adapter(path, fault)
+
+
 async def reply_of(network: AsyncNetwork) -> str:
     """Each token takes a request, so that the user has some of them when the card fails."""
     with mock.patch.object(inference_shell, "GENERATION_S", 0.0):
@@ -151,7 +156,7 @@ async def inference(path: Path, fault: Fault) -> None:
 
 STORIES: tuple[Story, ...] = (
     only_host, pipeline_stage, verified_replica, rounds_of_a_swarm, volunteer, trusted_node,
-    validated_adapter, chat_with_a_host, chat_on_the_own_node, inference,
+    validated_adapter, chat_with_a_host, chat_on_the_own_node, inference, adapter_in_float16,
 )  # fmt: skip
 _calls: dict[Story, int] = {}
 
@@ -188,7 +193,7 @@ async def run_seed(path: Path, story: Story, seed: int) -> None:
 
 @pytest.mark.ci_cases(
     "only_host-0", "verified_replica-0", "volunteer-0", "validated_adapter-0",
-    "chat_with_a_host-0", "chat_on_the_own_node-0", "inference-0",
+    "chat_with_a_host-0", "chat_on_the_own_node-0", "inference-0", "adapter_in_float16-0",
 )  # fmt: skip
 @pytest.mark.parametrize("seed", range(100 if SCALE.as_written else 1))
 @pytest.mark.parametrize("story", STORIES)

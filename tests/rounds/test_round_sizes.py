@@ -107,3 +107,11 @@ def test_a_small_job_names_the_batch_that_would_use_all_machines(samples, machin
     work = replace(Workload.of(AUTO, BATCH, samples), step_cost=0.0)
     given = Conditions(machines, machines / 2, speed=0.25, has_aggregator=True)
     assert size_advice(work, given).partition(": ")[2] == advice
+
+
+@pytest.mark.parametrize(("step_s", "steps"), [(0.02, 200), (0.5, 100), (2.0, 25), (20.0, 10)])
+def test_a_lone_gpu_hardly_waits_for_outer_steps(step_s: float, steps: int) -> None:
+    work = replace(Workload.of(AUTO, BATCH, 200 * BATCH), has_gradients=False)
+    given = Conditions(speed=BATCH / step_s, overhead_s=1.5, has_aggregator=True)
+    assert choose(work, given).steps == steps
+    assert choose(work, replace(given, overhead_s=0.1)).steps == 200 // ROUNDS_MIN

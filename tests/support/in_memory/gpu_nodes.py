@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -14,6 +14,7 @@ from memory_swarm import Node
 from other_device import DEVICE, other_device, use_card
 
 from p2pnet.base.units import Device
+from p2pnet.compute.backends import choice
 from p2pnet.vnode.executor import ComputePool
 
 
@@ -28,6 +29,11 @@ def stand_in_driver() -> Iterator[None]:
 
     with mock.patch.object(torch, "get_device_module", module_of):
         yield
+
+
+def fast_float16() -> AbstractContextManager[object]:
+    """Meanwhile, inner loops on the stand-in compute in float16, as on NVIDIA's cards."""
+    return mock.patch.object(choice, "has_fast_float16", lambda device: device == DEVICE)
 
 
 def install_gpu(node: Node, *, is_auto: bool = True, **fields: Any) -> ComputePool:

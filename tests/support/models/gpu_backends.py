@@ -5,6 +5,7 @@ interpreter (`make triton`).
 """
 
 import os
+import re
 from importlib.util import find_spec
 
 import numpy as np
@@ -44,11 +45,14 @@ def backend_of(path=PATHS[-1]):
     return GpuBackend(TritonKernels(), RAGGED_KERNELS if HAS_CARD else [])
 
 
-def save_family(path, family):
+def save_family(path, family, residual_factor=1.0):
     """Saves a tiny model whose gradient is a smooth function of its weights.
 
     With larger random weights, rounding them to float16 changes some families' gradients by a
     third. And each token takes all experts, since rounding may change which ones are chosen.
+
+    Args:
+        residual_factor: scales what each layer adds to the residual stream.
     """
     kind, settings = MODELS[family]
     settings = dict(settings)
@@ -57,13 +61,15 @@ def save_family(path, family):
     for key in {"num_experts_per_tok", "top_k_experts"} & settings.keys():
         settings[key] = settings.get("num_experts") or settings["num_local_experts"]
     model = saved(path, kind, settings, noise=0.03)
-    if kind == "gemma4_text":  # it does not scale its attention scores
-        for name, param in model.named_parameters():
-            param.data /= 4 if "q_norm" in name else 1
-        model.save_pretrained(path)
+    for name, param in model.named_parameters():
+        if kind == "gemma4_text" and "q_norm" in name:  # it does not scale its attention scores
+            param.data /= 4
+        if re.search(r"o_proj|out_proj|down_proj|c_proj|w2|output_linear", name):
+            param.data *= residual_factor
+    model.save_pretrained(path)
 
 
-def network(path, weights, rank=4):
+def network(path, weights, rank=4, adapter_size=0.02):
     """A saved model's graph and states: with an adapter that has an effect, or else trainable."""
     checkpoint = open_checkpoint(path)
     graph, plan = network_of(checkpoint, "lm", weights=weights, train=() if weights else ["*"])
@@ -76,7 +82,7 @@ def network(path, weights, rank=4):
     for vnode in adapters:
         tensors = decode_state(initial[vnode])[0]
         for array in tensors.values():
-            array += 0.02 * random.standard_normal(array.shape, np.float32)
+            array += adapter_size * random.standard_normal(array.shape, np.float32)
         states[vnode] = encode_state(tensors, 0)
     return graph, states
 

@@ -194,6 +194,8 @@ class _Functions(TorchFunctionMode):
         if func is torch.tensor and kwargs.get("device") in (DEVICE, _DEVICE):
             return func(*args, **{**kwargs, "device": "cpu"}).to(_DEVICE)
         if args and isinstance(args[0], OnDevice):
+            if func == Tensor.data.__set__:
+                args[0].held = args[1].held
             if func is F.dropout and kwargs["training"] and kwargs["p"]:  # fused, as on CUDA
                 return torch.native_dropout(args[0], kwargs["p"], True)[0]
             if kwargs.get("enable_gqa"):
