@@ -38,7 +38,8 @@ def _config(
 
 
 CONFIGS: dict[str, dict[str, Any]] = {
-    TINY: _config(vocabulary=1024, width=64, hidden=192, layers=1, heads=4, kv_heads=2),
+    TINY: _config(vocabulary=1024, width=64, hidden=192, layers=1, heads=4, kv_heads=2)
+    | {"tie_word_embeddings": False},
     # SmolLM2-135M, with 4 of its 30 layers
     SMALL: _config(vocabulary=49152, width=576, hidden=1536, layers=4, heads=9, kv_heads=3),
     # SmolLM2-1.7B

@@ -6,6 +6,7 @@ It shows what rounds add to a step's time, where that time goes, and how little 
 from __future__ import annotations
 
 import gc
+import io
 import json
 import math
 import os
@@ -14,7 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from torch.profiler import ProfilerActivity, profile
 from benchmarks.gpu.conversations import IGNORED, Lengths
 from benchmarks.gpu.shapes import CONFIGS
 from benchmarks.gpu.workloads import BATCH, RANK
+from p2pnet.base.keys import sha256
 from p2pnet.base.units import CPU, GPU_ENVIRONMENT
 from p2pnet.compute import devices
 from p2pnet.compute.backends.backend import Backend
@@ -31,10 +33,15 @@ from p2pnet.compute.backends.choice import candidates
 from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.quantization import quantize
 from p2pnet.compute.state import PARAM, encode_state
+from p2pnet.compute.weights.disk_state import CheckedFile, DiskState
+from p2pnet.compute.weights.layer_window import LayerWindow
 from p2pnet.data.packing import pack
 from p2pnet.graph import gpu_memory
 from p2pnet.graph.adapters import Adaptation, with_adapters
+from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import packed_as
+from p2pnet.graph.streaming import looked_up_vnodes
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.random_weights import RandomWeights
 from p2pnet.language.import_export import network_of
@@ -53,16 +60,22 @@ class Steps:
         self._device, self._is_gpu = device, device != CPU
         self._loaded: dict[tuple[str, str], StageRunner] = {}
 
-    def load(self, shape: str, weights: str) -> dict[str, Any]:
-        """Replaces the loaded model by this one."""
+    def load(self, shape: str, weights: str, is_tight: bool = False) -> dict[str, Any]:
+        """Replaces the loaded model. With `is_tight` an embedding stays on disk, as on a node."""
         if (shape, weights) not in self._loaded:
             self._loaded.clear()
             self._free()
             graph = _graph(shape, weights)
             runner = StageRunner(graph, graph.vnodes(), self._device)
             for vnode in filter(graph.is_frozen, graph.vnodes()):
-                shapes = tuple(graph.node(vnode).param_shapes.items())
-                runner.do_make(vnode, _random_state(shapes, weights))
+                node = graph.node(vnode)
+                shapes = tuple(node.param_shapes.items())
+                state = _random_state(shapes, packed_as(COMPONENTS[node.type], weights, node.type))
+                if is_tight and vnode in looked_up_vnodes(graph):
+                    file = CheckedFile(partial(io.BytesIO, state), sha256(state))
+                    runner.do_make_streamed(vnode, DiskState(file, LayerWindow(), None))
+                else:
+                    runner.do_make(vnode, state)
             self._loaded[shape, weights] = runner
             _random_state.cache_clear()
         return {}
@@ -96,7 +109,7 @@ class Steps:
         """Trains on one long sample in each step, while torch may take only so much memory."""
         trainer = self._trainer(shape, weights, self._backend(is_plain=False), tokens)
         graph, memory = trainer.runner.graph, trainer.runner.recomputation
-        reserved_bytes = gpu_memory.inner_loop_bytes(graph, tokens)
+        reserved_bytes = gpu_memory.inner_loop_bytes(graph, tokens, looked_up_vnodes(graph))
         memory.reserved_tokens = tokens
         memory.spare_bytes = max(0, int(limit_gib * GIB) - reserved_bytes)
         packs = pack(graph, *_samples(np.random.default_rng(0), 1, (tokens, tokens)))

@@ -31,11 +31,11 @@ def parts_of(*, is_tiny: bool) -> list[Part]:
     return [*parts, Part("memory", partial(_fit, is_tiny)), Part("loss", partial(_learn, is_tiny))]
 
 
-def _start(context: Context, shape: str, weights: str) -> Process:
+def _start(context: Context, shape: str, weights: str, *, is_tight: bool = False) -> Process:
     program = sys.executable, "-m", "benchmarks.gpu.step_trainer", context.settings.device
     with context.sharing_card("loading", _LOAD_S):
         process = context.start(program, ROOT)
-        process.ask("load", JOB_S, shape=shape, weights=weights)
+        process.ask("load", JOB_S, shape=shape, weights=weights, is_tight=is_tight)
     return process
 
 
@@ -66,7 +66,7 @@ def _time(cases: Sequence[Case], is_tiny: bool, context: Context) -> None:
 
 def _fit(is_tiny: bool, context: Context) -> None:
     model = {"shape": TINY if is_tiny else "8b", "weights": "int4"}
-    process = _start(context, **model)
+    process = _start(context, **model, is_tight=True)
     with context.alone_on_card("training", _WORK_S):
         for tokens, limit_gib in {256: 1.0}.items() if is_tiny else _LIMITS_GIB.items():
             found = _ask(process, "fit", **model, tokens=tokens, limit_gib=limit_gib)

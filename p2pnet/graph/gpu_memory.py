@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Collection
 from itertools import groupby
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from p2pnet.graph.packed_memory import checkpoint_bytes, saved_bytes
 
 # A pass converts all weights twice, which from the first size on takes under a tenth of its time.
 PACK_TOKENS_MIN, PACK_TOKENS_MAX = 2048, 16384
-_TRAINED_COPIES = 5  # the weight, its gradient, Adam's two moments, and a temporary
+_TRAINED_COPIES = 4  # the weight, its gradient, and Adam's two moments
 
 
 class Checkpointing(NamedTuple):
@@ -88,13 +89,13 @@ def pack_tokens_max(graph: CompiledGraph, room_bytes: int) -> int:
     return tokens if least_pass_bytes(graph, tokens) <= room_bytes else 0
 
 
-def inner_loop_bytes(graph: CompiledGraph, tokens: int) -> int:
-    """The least memory with which a GPU trains packs of this length."""
-    size_bytes = least_pass_bytes(graph, tokens)
-    for vnode in graph.vnodes():
-        trained_bytes = _TRAINED_COPIES * graph.node(vnode).param_bytes
-        size_bytes += graph.weight_bytes(vnode) if graph.is_frozen(vnode) else trained_bytes
-    return size_bytes
+def inner_loop_bytes(graph: CompiledGraph, tokens: int, on_disk: Collection[str] = ()) -> int:
+    """The least memory with which a GPU trains packs of this length, if some VNodes stay off it."""
+    here = [vnode for vnode in graph.vnodes() if vnode not in on_disk]
+    frozen = sum(graph.weight_bytes(vnode) for vnode in here if graph.is_frozen(vnode))
+    trained = sum(graph.node(vnode).param_bytes for vnode in here if not graph.is_frozen(vnode))
+    # Between passes, the optimizer needs one more copy for a moment.
+    return frozen + _TRAINED_COPIES * trained + max(trained, least_pass_bytes(graph, tokens))
 
 
 @per_graph

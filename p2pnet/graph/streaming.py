@@ -41,6 +41,15 @@ def streamed_vnodes(graph: CompiledGraph) -> dict[str, int | None]:
     return found
 
 
+def looked_up_vnodes(graph: CompiledGraph) -> tuple[str, ...]:
+    """Those `streamed_vnodes` of which a pass reads only its tokens' rows, which costs little."""
+    return tuple(
+        vnode
+        for vnode in streamed_vnodes(graph)
+        if graph.node(vnode).type in _LOOKED_UP and vnode != graph.home(graph.head)
+    )
+
+
 def streaming_bytes(
     graph: CompiledGraph, tokens: int, *, has_reference: bool = True, aggregates: bool = False
 ) -> int:

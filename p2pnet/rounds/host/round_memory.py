@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from p2pnet.base.units import format_size
 from p2pnet.errors import RefusedError
 from p2pnet.graph.gpu_memory import inner_loop_bytes
 from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, uses_kernels
-from p2pnet.graph.streaming import streamed_vnodes, streaming_bytes
+from p2pnet.graph.streaming import looked_up_vnodes, streamed_vnodes, streaming_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.log.jobs import GRPO, has_own_loss, needs_reference
@@ -32,20 +34,26 @@ def reserve_on_gpu(
     tokens: int,
     device: str,
     evict: Callable[[], None],
-) -> bool:
-    """Reserves for a `GpuTrainer`, which needs much less than a CPU; False if it does not fit."""
+) -> tuple[str, ...] | None:
+    """Reserves for a `GpuTrainer`, which needs much less than a CPU.
+
+    Returns the VNodes whose weights must stay on the disk, or None if it does not fit.
+    """
     graph, network_id = offer.graph, offer.network_id
     if has_own_loss(job):  # it repeats the prefixes that the objective's packs share
         tokens *= 2
-    size_bytes = inner_loop_bytes(graph, mode_of(graph, tokens).tokens)
-    if not memory.reserve(Use.ROUNDS, network_id, size_bytes, evict, offer.weights):
-        return False
-    try:
-        devices_with_room((device,), memory, Use.ROUNDS, network_id, graph, graph.vnodes())
-    except RefusedError:
-        return False
-    memory.place(device, Use.ROUNDS, network_id)
-    return True
+    options: list[tuple[str, ...]] = [()]
+    if not offer.parsed_manifest.state_url:  # a store's states are not kept on this disk
+        options.append(looked_up_vnodes(graph))
+    for on_disk in options:
+        size_bytes = inner_loop_bytes(graph, mode_of(graph, tokens).tokens, on_disk)
+        loaded = replace(offer, vnodes=tuple(v for v in offer.vnodes if v not in on_disk))
+        if memory.reserve(Use.ROUNDS, network_id, size_bytes, evict, loaded.weights):
+            with suppress(RefusedError):
+                devices_with_room((device,), memory, Use.ROUNDS, network_id, graph, graph.vnodes())
+                memory.place(device, Use.ROUNDS, network_id)
+                return on_disk
+    return None
 
 
 def reserve_inner_loop(

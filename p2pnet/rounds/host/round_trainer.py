@@ -65,7 +65,7 @@ class _Reserved:
     job: log_pb2.JobBegin
     longest: int
     tokens: int
-    streams: bool = False
+    on_disk: tuple[str, ...] = ()  # the VNodes whose weights stay there
     is_float16: bool = False
 
 
@@ -173,19 +173,21 @@ class RoundTrainer:
         if wanted.job.objective.kind == GRPO and CPU in devices:
             devices = (CPU,)  # only the CPU's kernels sample the same tokens on all machines
         given = self._memory, wanted.offer, wanted.job, wanted.tokens
-        device, streams = devices[0], False
-        is_float16 = await loop.may_use_float16(net.graph, device)
-        is_float16 = is_float16 and reserve_on_gpu(*given, device, self._evict)
-        if not is_float16:
+        device, on_disk = devices[0], None
+        if await loop.may_use_float16(net.graph, device):
+            on_disk = reserve_on_gpu(*given, device, self._evict)
+        is_float16 = on_disk is not None
+        if on_disk is None:
             aggregates = not self.trusted or self._swarm.keypair.peer_id in self.trusted
             streams = reserve_inner_loop(
                 *given, self._evict, self._make_room, aggregates=aggregates
             )
+            on_disk = tuple(streamed_vnodes(net.graph)) if streams else ()
             await self._compute.warm()
             device = CPU if self._compute.device == CPU else self._place(net, devices)
-        if device != loop.device or (before and before.streams != streams):
+        if device != loop.device or (before and before.on_disk != on_disk):
             await loop.move_to(device)
-        self._reserved = replace(wanted, streams=streams, is_float16=is_float16)
+        self._reserved = replace(wanted, on_disk=on_disk, is_float16=is_float16)
         loop.pack_tokens = wanted.tokens
 
     async def _load_frozen(
@@ -195,8 +197,10 @@ class RoundTrainer:
             if mode_of(net.graph).keeps_quantized:
                 runner.kernels = reserve_kernels(self._memory, runner.device, net)
             on_disk: set[str] = set()
-            if self._reserved and self._reserved.streams:
-                on_disk = await load_streamed(self._compute, self._blobs, runner, net, states)
+            if self._reserved and (wanted := self._reserved.on_disk):
+                on_disk = await load_streamed(
+                    self._compute, self._blobs, runner, net, states, wanted
+                )
             for vnode in loading_order(net.graph, [v for v in vnodes if v not in on_disk]):
                 await load_vnode(self._compute, self._blobs, runner, net, vnode, states.get(vnode))
 

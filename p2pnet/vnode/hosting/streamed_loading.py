@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from p2pnet.base.units import format_size
@@ -28,14 +28,15 @@ async def load_streamed(
     runner: StageRunner,
     net: HostedNetwork,
     states: Mapping[str, BlobRef],
+    vnodes: Collection[str],
 ) -> set[str]:
-    """Loads the VNodes whose weights can stay on the disk, and returns them.
+    """Loads some of the `streamed_vnodes`, and returns those whose weights stay on the disk.
 
     Raises:
         P2PNetError: the disk has no room for them, or as in `load_vnode`.
     """
     layers, window = streamed_vnodes(net.graph), LayerWindow()
-    refs = {vnode: states[vnode] for vnode in layers if vnode in states}
+    refs = {vnode: states[vnode] for vnode in vnodes if vnode in states}
     sizes = {ref.digest: ref.size_bytes for ref in refs.values()}
     size_bytes, room_bytes = sum(sizes.values()), await blobs.local.room_bytes(sizes)
     if room_bytes < size_bytes:
@@ -57,7 +58,7 @@ async def load_streamed(
         await compute.run(runner.do_make_streamed, vnode, state)
     logger.warning(
         "%s does not fit into this node's --memory, so it trains with %s of weights on its disk, "
-        "and reads them layer by layer",
+        "and reads them in each pass",
         net.graph.name,
         format_size(size_bytes),
     )
