@@ -47,7 +47,8 @@ def reserve_on_gpu(
         options.append(looked_up_vnodes(graph))
     for on_disk in options:
         size_bytes = inner_loop_bytes(graph, mode_of(graph, tokens).tokens, on_disk)
-        loaded = replace(offer, vnodes=tuple(v for v in offer.vnodes if v not in on_disk))
+        in_memory = {v: is_primary for v, is_primary in offer.vnodes.items() if v not in on_disk}
+        loaded = replace(offer, vnodes=in_memory)
         if memory.reserve(Use.ROUNDS, network_id, size_bytes, evict, loaded.weights):
             with suppress(RefusedError):
                 devices_with_room((device,), memory, Use.ROUNDS, network_id, graph, graph.vnodes())
