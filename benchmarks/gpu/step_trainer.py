@@ -28,9 +28,9 @@ from benchmarks.gpu.workloads import BATCH, RANK
 from p2pnet.base.keys import sha256
 from p2pnet.base.units import CPU, GPU_ENVIRONMENT
 from p2pnet.compute import devices
-from p2pnet.compute.backends.backend import Backend
 from p2pnet.compute.backends.choice import candidates
 from p2pnet.compute.backends.float32 import FLOAT32
+from p2pnet.compute.backends.packs import PackBackend
 from p2pnet.compute.quantization import quantize
 from p2pnet.compute.state import PARAM, encode_state
 from p2pnet.compute.weights.disk_state import CheckedFile, DiskState
@@ -137,11 +137,11 @@ class Steps:
                 found[name].append(statistics.mean(losses[-max(1, steps // 10) :]))
         return found
 
-    def _backend(self, is_plain: bool) -> Backend:
+    def _backend(self, is_plain: bool) -> PackBackend:
         return list(candidates(torch.device(self._device)))[-1 if is_plain else 0]
 
     def _trainer(
-        self, shape: str, weights: str, backend: Backend, max_length: int = 2048, seed: int = 0
+        self, shape: str, weights: str, backend: PackBackend, max_length: int = 2048, seed: int = 0
     ) -> GpuTrainer:
         self.load(shape, weights)
         self._free()

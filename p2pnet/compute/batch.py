@@ -6,7 +6,6 @@ Importing this module imports torch.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -16,12 +15,9 @@ from p2pnet.compute.devices import moved
 from p2pnet.compute.joined_packs import complete_samples
 from p2pnet.compute.rope import Angles, Rope, frequencies
 
-if TYPE_CHECKING:
-    from p2pnet.compute.backends.backend import Backend
-
 
 class Batch:
-    """A ragged batch: samples that follow each other in one sequence, and what computes them.
+    """A ragged batch: samples that follow each other in one sequence.
 
     Args:
         lengths: of the complete samples.
@@ -37,14 +33,13 @@ class Batch:
 
     def __init__(
         self,
-        backend: Backend,
         lengths: Sequence[int],
         positions: Tensor,
         shared: SharedPrefixes | None = None,
         starts: Tensor | None = None,
         longest: int = 0,
     ) -> None:
-        self.backend, self.positions, self.shared = backend, positions, shared
+        self.positions, self.shared = positions, shared
         self.starts, self.longest = starts, longest or max(lengths)
         self.reads_lengths = False
         self._lengths = lengths
@@ -54,14 +49,13 @@ class Batch:
     @classmethod
     def of(
         cls,
-        backend: Backend,
         lengths: Sequence[int],
         device: torch.device,
         shared: SharedPrefixes | None = None,
     ) -> Batch:
         """The batch of samples with these lengths."""
         positions = torch.cat([torch.arange(length, device=device) for length in lengths])
-        return cls(backend, lengths, positions, shared)
+        return cls(lengths, positions, shared)
 
     @property
     def lengths(self) -> list[int]:

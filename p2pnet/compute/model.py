@@ -13,10 +13,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.compute.backends.backend import Backend, TokenLosses
+from p2pnet.compute.backends.packs import PackBackend
 from p2pnet.compute.batch import Batch
 from p2pnet.compute.joined_packs import JoinedPack
-from p2pnet.compute.layers.packed import forward_samples, forward_tokens
+from p2pnet.compute.operations.head_loss import TokenLosses
 from p2pnet.graph.catalogue.components import ADAPTER
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.gpu_memory import Checkpointing, blocks_of
@@ -133,7 +133,7 @@ class EagerPasses:
     def __init__(
         self,
         model: Model,
-        backend: Backend,
+        backend: PackBackend,
         pack: JoinedPack,
         plan: Checkpointing | None,
         between_blocks: Callable[[], None] = lambda: None,
@@ -155,9 +155,8 @@ class EagerPasses:
     def forward(self) -> TokenLosses:
         model, graph, pack = self._model, self._model.graph, self._pack
         tokens, positions, _, targets, places, starts = self._arrays
-        self._batch = Batch(
-            self._backend, pack.lengths, positions, None, starts.int(), pack.shape.longest
-        )
+        self._batch = Batch(pack.lengths, positions, None, starts.int(), pack.shape.longest)
+        self._backend = self._backend.of(self._batch)
         values = {next(iter(graph.inputs)): tokens[None]}
         for index in range(len(model.blocks)):
             is_kept = self._plan is not None and index >= len(model.blocks) - self._plan.kept
@@ -200,10 +199,7 @@ class EagerPasses:
                     model.modules[model.graph.home(node.id)],
                     [own[ref] for ref in node.inputs],
                 )
-                if mixes_tokens(node):
-                    own[node.id] = forward_samples(module, given, cast(Batch, self._batch))
-                else:
-                    own[node.id] = forward_tokens(module, given, self._backend)
+                own[node.id] = self._backend.run(module, given, mixes_tokens=mixes_tokens(node))
         outputs = {ref: own[ref] for ref in block.live if ref not in values}
         if keep:
             self._graphs[index] = inputs, outputs

@@ -22,7 +22,7 @@ from scale import first
 from tuned_models import Tuned, tuned_at
 
 from p2pnet.cli.plan import _adapter_text
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of, parse_adaptation
 from p2pnet.graph.compiler import from_json

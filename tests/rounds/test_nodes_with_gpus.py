@@ -34,9 +34,9 @@ from p2pnet.rounds.algorithm.inner_loop import InnerLoop
 from p2pnet.rounds.timings import POLL_LEASE_S
 from p2pnet.verification.comparison_shell import Comparison
 from p2pnet.vnode import fingerprint
-from p2pnet.vnode.decoding.decoder import Decoder
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.host_shell import GPU_RELEASE_AFTER_S
+from p2pnet.vnode.inference.decoder import Decoder
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 

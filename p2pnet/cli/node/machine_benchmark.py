@@ -23,7 +23,7 @@ import trio
 from p2pnet import __version__
 from p2pnet.base import clock
 from p2pnet.base.units import CPU, Device
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.compute.quantization import KINDS
 from p2pnet.compute.state import PARAM, decode_state
 from p2pnet.compute.weights.quantized_kernels import has_kernels

@@ -1,22 +1,33 @@
-"""The operations from which layers compute a pack, and which each backend implements.
+"""The operations from which layers compute, and which each backend implements.
 
-All take and return float32, and are differentiable. Importing this module imports torch.
+A layer has one `forward`, which calls only these. Its backend decides whether that trains or
+decodes, on which device and at which precision:
+
+    plain.PlainBackend          torch's own operations, on equally long samples, with KV caches
+    packs.PackBackend           trains and scores a pack of samples of any lengths
+        float32.Float32Backend      on any device; the reference
+            cpu.backend.CpuBackend      short packs in compiled kernels
+        gpu.backend.GpuBackend      float16 products
+    cpu.decoding.Tracer         records the calls of the CPU's decoding kernels
+
+Importing this module imports torch.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, Protocol
 
-import torch
 from torch import Tensor, nn
 
+from p2pnet.compute.operations.kv_cache import KVCache
+from p2pnet.compute.operations.projections import Projection
 from p2pnet.compute.rope import Rope
 
-if TYPE_CHECKING:
-    from p2pnet.compute.batch import Batch
-    from p2pnet.compute.layers.projections import Projection
+
+class Layer:
+    """Marks a module whose `forward` takes the keyword `backend`."""
 
 
 class Mlp(NamedTuple):
@@ -37,84 +48,94 @@ class Mlp(NamedTuple):
         return any(layer.learns for layer in self.layers)
 
 
+class Expert(Protocol):
+    """A gated MLP among many, most of which a token does not need."""
+
+    def mlp(self) -> Mlp: ...
+
+    def parameters(self) -> Iterator[nn.Parameter]: ...
+
+
 class AttentionSettings(NamedTuple):
-    """What distinguishes one layer's causal attention.
+    """What distinguishes one layer's attention.
 
     Attributes:
+        heads: of the queries, and of the keys and values.
         window: a token sees at most so many; 0: all.
         scale: of the scores; 0: the inverse root of a head's size.
+        q_norm, k_norm: normalize each head before RoPE.
+        is_gated: every other head of the queries is a sigmoid gate for the output.
         sinks: a further logit in the softmax of each head.
-        query_scales: a factor for each token of the complete samples.
+        query_scales: returns the factors of the queries at some positions.
+        bias: returns what is added to the scores of so many tokens, unless it is causal.
+        dropout: of torch's MultiheadAttention, whose kernel float32 then uses too.
     """
 
-    rope: Rope | None
+    heads: tuple[int, int]
+    head_dim: int
+    rope: Rope | None = None
     window: int = 0
     scale: float = 0.0
+    q_norm: nn.RMSNorm | None = None
+    k_norm: nn.RMSNorm | None = None
+    is_gated: bool = False
     sinks: Tensor | None = None
-    query_scales: Tensor | None = None
+    query_scales: Callable[[Tensor], Tensor] | None = None
+    is_causal: bool = True
+    bias: Callable[[int], Tensor] | None = None
+    dropout: float | None = None
 
 
-class TokenLosses(NamedTuple):
-    """What the output layer and the cross-entropy give for some tokens.
+class DeltaNet(Protocol):
+    """What the delta rule needs of a `GatedDeltaNet`."""
 
-    Attributes:
-        scores: [2, tokens]: each target's log probability, and 1 where it is the likeliest token.
-        gradient: of each token's loss, with respect to its input.
-        weight_gradients: of the summed loss, for a trainable layer's weight and bias.
-    """
+    @property
+    def norm(self) -> nn.RMSNorm: ...
 
-    scores: Tensor
-    gradient: Tensor
-    weight_gradients: Sequence[Tensor] = ()
+    def log_decay(self, projected: Tensor) -> Tensor: ...
+
+    def continued(self, cache: KVCache, mixed: Tensor, beta: Tensor, decay: Tensor) -> Tensor: ...
+
+    def chunks(self, mixed: Tensor, beta: Tensor, decay: Tensor) -> Iterator[Tensor]: ...
 
 
 class Backend(ABC):
-    """Computes on one kind of device, at one precision."""
-
-    @property
-    @abstractmethod
-    def name(self) -> str:
-        """It differs between backends that round differently on the same device."""
-
-    def note_weights(self, weights: Sequence[Tensor]) -> None:  # noqa: B027
-        """Must be called when trainable matrices have changed."""
+    """Its operations take and return float32 [samples, tokens, values]."""
 
     @abstractmethod
     def linear(self, x: Tensor, layer: Projection) -> Tensor:
-        """The output of one linear layer."""
+        """The output of torch's Linear, to which the LoRA update is then added."""
 
     @abstractmethod
     def project(self, x: Tensor, layers: Sequence[Projection]) -> list[Tensor]:
-        """The outputs of linear layers that share an input."""
+        """The outputs of a language model's linear layers that share an input."""
 
     @abstractmethod
     def gated_mlp(self, x: Tensor, mlp: Mlp) -> Tensor:
-        """The output for [tokens, values]."""
-
-    def experts(self, x: Tensor, counts: Sequence[int], mlps: Sequence[Mlp]) -> Tensor:
-        """`gated_mlp`, where each MLP takes the next `counts` tokens."""
-        learns = any(mlp.learns for mlp in mlps)  # without tokens, the gradients are zero
-        outputs = [
-            self.gated_mlp(some, mlp) if len(some) or learns else some
-            for mlp, some in zip(mlps, torch.split(x, list(counts)), strict=True)
-        ]
-        return torch.cat(outputs)
+        """down(activation(gate(x)) * up(x))."""
 
     @abstractmethod
-    def rms_norm(self, norm: nn.RMSNorm, x: Tensor) -> Tensor:
-        """Like `norm(x)`."""
+    def experts(self, x: Tensor, shares: Tensor, first: int, experts: Sequence[Expert]) -> Tensor:
+        """Sums the experts' outputs for their tokens, weighted by `shares[..., first:]`."""
 
     @abstractmethod
-    def attend(
-        self, batch: Batch, query: Tensor, key: Tensor, value: Tensor, settings: AttentionSettings
-    ) -> Tensor:
-        """RoPE and causal attention within each sample. Tensors are [tokens, heads, values]."""
-
-    @abstractmethod
-    def head_loss(self, head: nn.Module, x: Tensor, targets: Tensor, cap: float) -> TokenLosses:
-        """Scores targets without holding all logits. It returns gradients, and needs no autograd.
+    def attend(self, projected: Sequence[Tensor], settings: AttentionSettings) -> Tensor:
+        """Attention within each sample.
 
         Args:
-            head: a Linear, an Embedding whose weight is tied, or a `FrozenMatrix`.
-            cap: the soft cap of the logits; 0: none.
+            projected: the queries, keys and values. The last two or all three may be concatenated.
         """
+
+    @abstractmethod
+    def positions(self, x: Tensor) -> Tensor:
+        """The position of each token in its sample."""
+
+    @abstractmethod
+    def convolve(self, mix: Callable[[KVCache, Tensor], Tensor], x: Tensor) -> Tensor:
+        """Calls a causal convolution for each sample, with the cache of its earlier tokens."""
+
+    @abstractmethod
+    def delta_rule(
+        self, layer: DeltaNet, mixed: Tensor, gate: Tensor, beta: Tensor, decay: Tensor
+    ) -> Tensor:
+        """The gated and normalized output of a `GatedDeltaNet`, from its input projections."""

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from p2pnet.base.units import CUDA
-from p2pnet.compute.backends.backend import Backend
 from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.backends.gpu.attention_kernels import RAGGED_KERNELS
 from p2pnet.compute.backends.gpu.backend import GpuBackend
+from p2pnet.compute.backends.packs import PackBackend
 from p2pnet.compute.devices import is_out_of_memory
 from p2pnet.compute.joined_packs import JoinedPack, Samples
 from p2pnet.compute.model import EagerPasses, Model
@@ -36,7 +36,7 @@ def has_fast_float16(device: str) -> bool:
     return torch.cuda.get_device_capability(device) >= _FLOAT16_CAPABILITY_MIN
 
 
-def choose_backend(model: Model) -> Backend:
+def choose_backend(model: Model) -> PackBackend:
     """The fastest backend that agrees with float32 on this card and model. Changes `model`."""
     for param in model.params.values() if model.is_adapter else ():
         noise = torch.randn(param.shape, generator=torch.Generator().manual_seed(0))
@@ -63,7 +63,7 @@ def choose_backend(model: Model) -> Backend:
     return FLOAT32
 
 
-def candidates(device: torch.device) -> Iterator[Backend]:
+def candidates(device: torch.device) -> Iterator[PackBackend]:
     """The float16 backends that may work on a device, the fastest first."""
     attention_kernels = RAGGED_KERNELS if device.type == CUDA else ()
     if has_triton(device):
@@ -83,7 +83,7 @@ def _test_pack(model: Model) -> JoinedPack:
     return JoinedPack.of(graph, [Samples(tokens, positions, np.roll(tokens, -1))])
 
 
-def _gradient(model: Model, backend: Backend, pack: JoinedPack) -> Tensor:
+def _gradient(model: Model, backend: PackBackend, pack: JoinedPack) -> Tensor:
     model.all_gradients.zero_()
     backend.note_weights(model.matrices)
     passes = EagerPasses(model, backend, pack, Checkpointing())

@@ -2,58 +2,47 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.compute.batch import Batch
-from p2pnet.compute.layers.lora import Pair, adapted, add_lora, pairs
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.backends.backend import AttentionSettings, Backend, Layer
+from p2pnet.compute.backends.plain import PLAIN
+from p2pnet.compute.operations.attention import grouped_attention
+from p2pnet.compute.operations.lora import Pair, pairs
+from p2pnet.compute.operations.projections import Projection
 
 
-class PositionalEmbedding(nn.Embedding):
+class PositionalEmbedding(nn.Embedding, Layer):
     """Adds the embedding of each token's position in the sequence."""
 
     def __init__(self, num_embeddings: int, embedding_dim: int, kept_as: str) -> None:
         super().__init__(num_embeddings, embedding_dim)
 
-    def forward(self, x: Tensor) -> Tensor:
-        return x + super().forward(torch.arange(x.shape[1], device=x.device))
-
-    def forward_packed(self, batch: Batch, x: Tensor) -> Tensor:
-        """The output for a pack, in which each sample's positions count from 0."""
-        return x + super().forward(batch.positions)
+    def forward(self, x: Tensor, *, backend: Backend = PLAIN) -> Tensor:
+        return x + super().forward(backend.positions(x))
 
 
-class MultiheadAttention(nn.MultiheadAttention):
+class MultiheadAttention(nn.MultiheadAttention, Layer):
     """torch's MultiheadAttention as self-attention, batch first, optionally causal."""
 
     def __init__(self, causal: bool, need_weights: bool, **config: Any) -> None:
         super().__init__(**config, batch_first=True)
         self.causal, self.need_weights = causal, need_weights
 
-    def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:  # type: ignore[override]
-        return self._attend(x, adapter, None)
-
-    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        """See `p2pnet.compute.layers.packed`. Packed networks are causal.
-
-        LoRA is not merged into the weights, whose gradient would then have to be computed.
-        """
+    def forward(  # type: ignore[override]
+        self, x: Tensor, adapter: Tensor | None = None, *, backend: Backend = PLAIN
+    ) -> Tensor:
+        if backend is PLAIN:  # a user's torch model keeps torch's bits
+            return self._attend(x, adapter, None)
         into, out = self.lora_pairs(adapter)
-        first = Projection(self.in_proj_weight, self.in_proj_bias, None, 0, 3 * self.embed_dim)
-        joined = add_lora(batch.backend.linear(x, first), x, into)
-        dropout, found = self.dropout if self.training else 0.0, []
-        heads = joined.view(*x.shape[:2], 3, self.num_heads, -1)
-        for sample in torch.split(heads, batch.lengths, 1):
-            query, key, value = (each.transpose(1, 2) for each in sample.unbind(2))
-            output = grouped_attention(query, key, value, is_causal=True, dropout=dropout)
-            found.append(output.transpose(1, 2))
-        layer = partial(batch.backend.linear, layer=Projection.of(self.out_proj))
-        return adapted(layer, torch.cat(found, dim=1).flatten(2), out)
+        first = Projection(self.in_proj_weight, self.in_proj_bias, into, 0, 3 * self.embed_dim)
+        dropout = self.dropout if self.training else 0.0
+        settings = AttentionSettings((self.num_heads,) * 2, self.head_dim, dropout=dropout)
+        output = backend.attend([backend.linear(x, first)], settings)
+        return backend.linear(output, Projection.of(self.out_proj, out))
 
     def lora_pairs(self, adapter: Tensor | None) -> list[Pair | None]:
         """The LoRA matrices of the input and the output projection."""
@@ -105,26 +94,3 @@ class ScaledDotProductAttention(nn.Module):
         return grouped_attention(
             query, key, value, mask, is_causal=self.causal, scale=self.scale, dropout=dropout
         )
-
-
-def grouped_attention(
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    mask: Tensor | None = None,
-    *,
-    is_causal: bool = False,
-    scale: float = 0.0,
-    dropout: float = 0.0,
-) -> Tensor:
-    """torch's SDPA with grouped-query attention (GQA). A `scale` of 0 means torch's default."""
-    grouped = query.ndim > 3 and query.shape[-3] != key.shape[-3]
-    if grouped and not query.is_cpu:
-        # In float32, CUDA supports `enable_gqa` only in the kernel that materializes all scores.
-        heads, grouped = query.shape[-3], False
-        key, value = (
-            tensor.repeat_interleave(heads // tensor.shape[-3], dim=-3) for tensor in (key, value)
-        )
-    return F.scaled_dot_product_attention(
-        query, key, value, mask, dropout, is_causal, scale=scale or None, enable_gqa=grouped
-    )

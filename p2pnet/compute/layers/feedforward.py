@@ -8,14 +8,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.compute.backends.backend import Backend, Mlp
+from p2pnet.compute.backends.backend import Backend, Layer, Mlp
+from p2pnet.compute.backends.plain import PLAIN
 from p2pnet.compute.layers.fusion import Fusable
-from p2pnet.compute.layers.gates import gated
-from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.operations.lora import pairs
+from p2pnet.compute.operations.projections import Projection
 
 
-class GatedMLP(Fusable):
+class GatedMLP(Fusable, Layer):
     """A gated MLP (SwiGLU, GeGLU), as in Llama: down(activation(gate(x)) * up(x))."""
 
     beside = ("gate_proj", "up_proj")
@@ -28,19 +28,10 @@ class GatedMLP(Fusable):
         self.activation, self.hidden = activation, hidden
         self._sizes = [(in_features, hidden), (in_features, hidden), (hidden, in_features)]
 
-    def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        *into, for_down = pairs(adapter, self._sizes)
-        gate, up = self.outputs(x, self._sizes[:-1], into)
-        return adapted(self.down_proj, gated(self.activation, gate, up), for_down)
-
-    def forward_tokens(self, backend: Backend, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        """See `p2pnet.compute.layers.packed`. It saves half as much as `forward`."""
-        if layers := self.fused_layers(x, self._sizes, self.down_proj, adapter):
-            from p2pnet.compute.backends.cpu.fused_training import FusedMLP
-
-            if FusedMLP.supports(self.activation):
-                return FusedMLP(layers, self.activation)(x, adapter)
-        return backend.gated_mlp(x.flatten(0, -2), self.mlp(adapter)).view_as(x)
+    def forward(
+        self, x: Tensor, adapter: Tensor | None = None, *, backend: Backend = PLAIN
+    ) -> Tensor:
+        return backend.gated_mlp(x, self.mlp(adapter))
 
     def mlp(self, adapter: Tensor | None = None) -> Mlp:
         """Its layers for a backend."""
@@ -69,7 +60,7 @@ class Router(nn.Linear):
         return torch.zeros_like(shares).scatter(-1, chosen, largest)
 
 
-class Experts(nn.ModuleDict):
+class Experts(nn.ModuleDict, Layer):
     """Some experts of an MoE layer: sums their weighted outputs for the tokens routed to them.
 
     See Shazeer et al., "The Sparsely-Gated Mixture-of-Experts Layer", ICLR 2017.
@@ -90,23 +81,6 @@ class Experts(nn.ModuleDict):
             {str(number): GatedMLP(in_features, hidden, activation, bias) for number in numbers}
         )
 
-    def forward(self, x: Tensor, shares: Tensor) -> Tensor:
-        tokens, rows = x.flatten(0, -2), shares.flatten(0, -2)
-        output = torch.zeros_like(tokens)
-        for number, expert in self.items():
-            share = rows[:, int(number)]
-            routed = share.nonzero()[:, 0]
-            if len(routed) or torch.is_grad_enabled():  # without tokens its gradient is zero
-                output = output.index_add(0, routed, expert(tokens[routed]) * share[routed, None])
-        return output.view_as(x)
-
-    def forward_tokens(self, backend: Backend, x: Tensor, shares: Tensor) -> Tensor:
-        """The output for a pack. Tokens are gathered and summed once for all experts."""
-        first = int(next(iter(self)))
-        tokens, own = x.flatten(0, -2), shares.flatten(0, -2)[:, first : first + len(self)].T
-        numbers, routed = own.nonzero().T
-        counts = numbers.bincount(minlength=len(self)).tolist()
-        mlps = [cast(GatedMLP, expert).mlp() for expert in self.values()]
-        outputs = backend.experts(tokens.index_select(0, routed), counts, mlps)
-        weighted = outputs * own[numbers, routed, None]
-        return torch.zeros_like(tokens).index_add_(0, routed, weighted).view_as(x)
+    def forward(self, x: Tensor, shares: Tensor, *, backend: Backend = PLAIN) -> Tensor:
+        experts = cast(list[GatedMLP], list(self.values()))
+        return backend.experts(x, shares, int(next(iter(self))), experts)

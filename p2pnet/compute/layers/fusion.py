@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 
-from p2pnet.compute.layers.lora import Pair, Sizes, adapted, add_lora
-from p2pnet.compute.layers.projections import FrozenMatrix, Projection, can_fuse, project
+from p2pnet.compute.operations.lora import Pair, Sizes
+from p2pnet.compute.operations.projections import Projection
 
 
 class Fusable(nn.Module):
@@ -25,7 +24,7 @@ class Fusable(nn.Module):
         self.joined: nn.Module | None = None
 
     def projections(self, sizes: Sizes, pairs: Sequence[Pair | None]) -> list[Projection]:
-        """The fusable layers for training, with the same bits whether or not they are fused."""
+        """The fusable layers. Training has the same bits whether or not they are fused."""
         if self.joined is None:
             layers = (getattr(self, name) for name in self.beside)
             return [Projection.of(layer, pair) for layer, pair in zip(layers, pairs, strict=True)]
@@ -34,23 +33,3 @@ class Fusable(nn.Module):
             Projection.of(self.joined, pair, slice(*rows))
             for rows, pair in zip(ends, pairs, strict=True)
         ]
-
-    def fused_layers(
-        self, x: Tensor, sizes: Sizes, last: nn.Module, adapter: Tensor | None
-    ) -> list[Projection] | None:
-        """The fusable layers and the `last` one, if `fused_training` may compute them."""
-        if adapter is None:
-            return None
-        layers = [*self.projections(sizes[:-1], [None] * len(self.beside)), Projection.of(last)]
-        return layers if can_fuse(layers, x) else None
-
-    def outputs(self, x: Tensor, sizes: Sizes, pairs: Sequence[Pair | None]) -> list[Tensor]:
-        """The outputs of the fusable layers, with their LoRA updates."""
-        first = getattr(self, self.beside[0]) if self.joined is None else self.joined
-        if torch.is_grad_enabled() and isinstance(first, FrozenMatrix):
-            return project(x, self.projections(sizes, pairs))
-        if self.joined is None:
-            layers = (getattr(self, name) for name in self.beside)
-            return [adapted(layer, x, pair) for layer, pair in zip(layers, pairs, strict=True)]
-        parts = self.joined(x).split_with_sizes([size for _, size in sizes], dim=-1)
-        return [add_lora(part, x, pair) for part, pair in zip(parts, pairs, strict=True)]

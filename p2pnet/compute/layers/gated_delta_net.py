@@ -9,14 +9,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.compute.batch import Batch
-from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
-from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.backends.backend import Backend, Layer
+from p2pnet.compute.backends.plain import PLAIN
+from p2pnet.compute.operations.kv_cache import KVCache
+from p2pnet.compute.operations.lora import pairs
+from p2pnet.compute.operations.projections import Projection
 from p2pnet.graph.catalogue.sequences import DELTA_EPS, DELTA_TOKENS
 
 
-class GatedDeltaNet(nn.Module):
+class GatedDeltaNet(nn.Module, Layer):
     """The linear attention layer of Qwen 3.5, with the parameter names of transformers.
 
     Its state is one matrix per head, whatever the sequence length (Yang et al., "Gated Delta
@@ -65,35 +66,18 @@ class GatedDeltaNet(nn.Module):
         return cache.with_last_inputs(mixed, self.conv1d.kernel_size[0] - 1)
 
     def forward(
-        self, x: Tensor, adapter: Tensor | None = None, caches: KVCacheBatch | None = None
+        self, x: Tensor, adapter: Tensor | None = None, *, backend: Backend = PLAIN
     ) -> Tensor:
         *into, out = pairs(adapter, self._sizes)
-        mixed, gate, beta, decay = (
-            adapted(layer, x, pair) for layer, pair in zip(self.into, into, strict=True)
-        )
-        decay = self._log_decay(decay)
-        given = (mixed, beta.sigmoid(), decay)
-        found = self._next(KVCache(), *given) if caches is None else caches.each(self._next, *given)
-        found = self.norm(found) * F.silu(gate.view_as(found))
-        return adapted(self.out_proj, found.flatten(2), out)
+        projected = backend.project(x, list(map(Projection.of, self.into, into)))
+        output = backend.delta_rule(self, *projected)
+        return backend.project(output, [Projection.of(self.out_proj, out)])[0]
 
-    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        """The output for a pack, in which each sample begins with an empty state."""
-        *into, out = pairs(adapter, self._sizes)
-        mixed, gate, beta, decay = batch.backend.project(
-            x, list(map(Projection.of, self.into, into))
-        )
-        given = (mixed, beta.sigmoid(), self._log_decay(decay))
-        samples = zip(*(torch.split(each, batch.lengths, 1) for each in given), strict=True)
-        found = torch.cat([chunk for sample in samples for chunk in self._chunks(*sample)], dim=1)
-        found = batch.backend.rms_norm(self.norm, found) * F.silu(gate.view_as(found))
-        return batch.backend.project(found.flatten(2), [Projection.of(self.out_proj, out)])[0]
-
-    def _log_decay(self, projected: Tensor) -> Tensor:
+    def log_decay(self, projected: Tensor) -> Tensor:
         """The logarithm of the state's decay factor at each token."""
         return -self.A_log.exp() * F.softplus(projected + self.dt_bias)
 
-    def _next(self, cache: KVCache, mixed: Tensor, beta: Tensor, decay: Tensor) -> Tensor:
+    def continued(self, cache: KVCache, mixed: Tensor, beta: Tensor, decay: Tensor) -> Tensor:
         """The output for the next chunk, [samples, tokens, heads, values]."""
         mixed = F.silu(self.conv1d(self.with_conv_state(cache, mixed).transpose(1, 2)))
         given = (*self._by_head(mixed.transpose(1, 2)), *_gates(beta, decay))
@@ -107,8 +91,8 @@ class GatedDeltaNet(nn.Module):
         cache.values = state
         return torch.cat(found, dim=2).transpose(1, 2)
 
-    def _chunks(self, mixed: Tensor, beta: Tensor, decay: Tensor) -> Iterator[Tensor]:
-        """Yields the output of `_next` for a whole sample, chunk by chunk.
+    def chunks(self, mixed: Tensor, beta: Tensor, decay: Tensor) -> Iterator[Tensor]:
+        """Yields the output of `continued` for a whole sample, chunk by chunk.
 
         Its backward pass takes linear time: a slice's would fill the whole length for each chunk.
         """

@@ -9,16 +9,15 @@ and stored, and the component needs no copy of its weights.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.compute.tiles import linear
-
-Pair = tuple[Tensor, Tensor]  # A and B
-Sizes = Sequence[tuple[int, int]]  # the input and output size of each layer
+from p2pnet.compute.backends.backend import Backend, Layer
+from p2pnet.compute.backends.plain import PLAIN
+from p2pnet.compute.operations.lora import pairs
+from p2pnet.compute.operations.projections import Projection
 
 
 class Adapter(nn.Module):
@@ -58,33 +57,11 @@ class Adapter(nn.Module):
         ]
 
 
-def pairs(adapter: Tensor | None, sizes: Sizes) -> list[Pair | None]:
-    """Splits an adapter's output into A and B for each of a component's layers."""
-    if adapter is None:
-        return [None] * len(sizes)
-    row = adapter[0]  # they are the same for all samples
-    rank = len(row) // sum(map(sum, sizes))
-    lengths = [rank * size for size, _ in sizes] + [rank * size for _, size in sizes]
-    parts = torch.split(row, lengths)
-    return [
-        (parts[place].view(rank, taken), parts[len(sizes) + place].view(given, rank))
-        for place, (taken, given) in enumerate(sizes)
-    ]
-
-
-def adapted(layer: Callable[[Tensor], Tensor], x: Tensor, pair: Pair | None) -> Tensor:
-    """Applies a linear layer with its LoRA update."""
-    return add_lora(layer(x), x, pair)
-
-
-def add_lora(output: Tensor, x: Tensor, pair: Pair | None) -> Tensor:
-    """Adds the low-rank update for input `x` to a linear layer's output."""
-    return output if pair is None else output + F.linear(F.linear(x, pair[0]), pair[1])
-
-
-class Linear(nn.Linear):
+class Linear(nn.Linear, Layer):
     """torch's Linear, with an optional LoRA adapter."""
 
-    def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
+    def forward(
+        self, x: Tensor, adapter: Tensor | None = None, *, backend: Backend = PLAIN
+    ) -> Tensor:
         (pair,) = pairs(adapter, [(self.in_features, self.out_features)])
-        return add_lora(linear(x, self.weight, self.bias), x, pair)
+        return backend.linear(x, Projection.of(self, pair))

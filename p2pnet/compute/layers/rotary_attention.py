@@ -9,21 +9,19 @@ from functools import lru_cache
 import torch
 from torch import Tensor, nn
 
-from p2pnet.compute.backends.backend import AttentionSettings
-from p2pnet.compute.batch import Batch
+from p2pnet.compute.backends.backend import AttentionSettings, Backend, Layer
+from p2pnet.compute.backends.plain import PLAIN
 from p2pnet.compute.devices import moved
-from p2pnet.compute.layers.attention import grouped_attention
 from p2pnet.compute.layers.fusion import Fusable
-from p2pnet.compute.layers.kv_cache import KVCacheBatch, causal
-from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection
-from p2pnet.compute.rope import Rope, frequencies
+from p2pnet.compute.operations.lora import pairs
+from p2pnet.compute.operations.projections import Projection
+from p2pnet.compute.rope import Rope
 from p2pnet.graph.catalogue.sequences import YARN_LLAMA4
 
 _MAX_DISTANCE = 128  # the distance in tokens beyond which all share one bucket
 
 
-class RotaryAttention(Fusable):
+class RotaryAttention(Fusable, Layer):
     """The self-attention of Llama, Mistral and Qwen; causal unless `ahead` is set.
 
     RoPE rotates queries and keys (Su et al., "RoFormer", 2021), or only the first `turned` values
@@ -78,85 +76,39 @@ class RotaryAttention(Fusable):
         # In float32, CPUs would round the logarithm differently.
         return (1 + beta * (places.double() // length).log1p()).float()
 
+    @property
+    def settings(self) -> AttentionSettings:
+        return AttentionSettings(
+            self.heads,
+            self.head_dim,
+            self.rope,
+            self.window,
+            q_norm=self.q_norm,
+            k_norm=self.k_norm,
+            is_gated=self.gated,
+            sinks=self.sinks,
+            query_scales=self.query_scales if self.scales_queries else None,
+            is_causal=not self.ahead,
+            bias=None if self.distance is None else self._distance_bias,
+        )
+
     def forward(
-        self, x: Tensor, adapter: Tensor | None = None, caches: KVCacheBatch | None = None
+        self, x: Tensor, adapter: Tensor | None = None, *, backend: Backend = PLAIN
     ) -> Tensor:
-        samples, tokens, _ = x.shape
-        heads = (samples, tokens, -1, self.head_dim)
+        *into, out = self.layers(adapter)
+        output = backend.attend(backend.project(x, into), self.settings)
+        return backend.project(output, [out])[0]
+
+    def layers(self, adapter: Tensor | None = None) -> list[Projection]:
+        """The projections of the queries, the keys, the values and the output."""
         *into, out = pairs(adapter, self._sizes)
-        outputs = self.outputs(x, self._sizes[:-1], into)
-        query, key, value = (output.view(heads) for output in outputs)
-        value, gate = value.transpose(1, 2), None
-        if self.gated:
-            query, gate = query[:, :, ::2], query[:, :, 1::2]
-        if self.q_norm is not None and self.k_norm is not None:
-            query, key = self.q_norm(query), self.k_norm(key)
-        if self.scales_queries:
-            scales = self.query_scales(positions((0,) if caches is None else caches.begin, tokens))
-            query = query * scales.to(x.device)[:, :, None, None]
-        query, key = query.transpose(1, 2), key.transpose(1, 2)
-        if self.rope is not None:
-            query, key = rotated(query, key, self.rope, caches)
-        if caches is not None:
-            output = caches.attend(query, key, value, self.window, sinks=self.sinks)
-        elif self.ahead:
-            near = None
-            if self.distance is not None:
-                near = self.distance(moved(_position_buckets(tokens, self.distances), x.device))
-                near = near.permute(2, 0, 1)[None].to(query.dtype)
-            output = grouped_attention(query, key, value, near)
-        else:
-            output = causal(query, key, value, self.window, sinks=self.sinks)
-        output = output.transpose(1, 2)
-        if gate is not None:
-            output = output * gate.sigmoid()
-        return adapted(self.o_proj, output.reshape(samples, tokens, -1), out)
+        return [*self.projections(self._sizes[:-1], into), Projection.of(self.o_proj, out)]
 
-    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        """See `p2pnet.compute.layers.packed`. Packed networks are causal."""
-        if (fused := self._forward_fused(batch, x, adapter)) is not None:
-            return fused
-        backend = batch.backend
-        *into, out = pairs(adapter, self._sizes)
-        outputs = backend.project(x, self.projections(self._sizes[:-1], into))
-        query, key, value = (output.view(x.shape[1], -1, self.head_dim) for output in outputs)
-        gate = None
-        if self.gated:
-            query, gate = query[:, ::2], query[:, 1::2]
-        if self.q_norm is not None and self.k_norm is not None:
-            query, key = backend.rms_norm(self.q_norm, query), backend.rms_norm(self.k_norm, key)
-        query_scales = None
-        if self.scales_queries:
-            places = torch.cat([torch.arange(length) for length in batch.lengths])
-            query_scales = self.query_scales(places).to(x.device)
-        settings = AttentionSettings(self.rope, self.window, 0.0, self.sinks, query_scales)
-        output = backend.attend(batch, query, key, value, settings)
-        if gate is not None:
-            output = output * gate.sigmoid()
-        return backend.project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]
-
-    def _forward_fused(self, batch: Batch, x: Tensor, adapter: Tensor | None) -> Tensor | None:
-        """`forward_packed` in kernels; None where they do not apply."""
-        layers = self.fused_layers(x, self._sizes, self.o_proj, adapter)
-        if not layers or self.sinks is not None or self.gated or self.scales_queries:
-            return None
-        from p2pnet.compute.backends.cpu.fused_training import FusedAttention, short_pack
-
-        if (pack := short_pack(tuple(batch.lengths), batch.shared, self.window)) is None:
-            return None
-        norms = [norm for norm in (self.q_norm, self.k_norm) if norm is not None]
-        angles = () if self.rope is None else batch.angles_by_position(self.rope)
-        return FusedAttention(layers, pack, self.head_dim, norms, angles)(x, adapter)
-
-
-def rotated(
-    query: Tensor, key: Tensor, rope: Rope, caches: KVCacheBatch | None
-) -> tuple[Tensor, Tensor]:
-    """Applies RoPE to queries and keys of shape [samples, heads, tokens, values]."""
-    begin = (0,) if caches is None else caches.begin
-    cos, sin = (moved(angles, query.device) for angles in _angles(rope, begin, query.shape[2]))
-    both = _rotate(torch.cat([query, key], dim=1), cos, sin)
-    return both[:, : query.shape[1]], both[:, query.shape[1] :]
+    def _distance_bias(self, tokens: int) -> Tensor:
+        assert self.distance is not None
+        buckets = moved(_position_buckets(tokens, self.distances), self.distance.weight.device)
+        bias: Tensor = self.distance(buckets)
+        return bias.permute(2, 0, 1)[None]
 
 
 @lru_cache(maxsize=8)  # the same in all layers
@@ -175,24 +127,3 @@ def _position_buckets(tokens: int, buckets: int) -> Tensor:
     )
     shared = (near + far.long()).clamp(max=half - 1)
     return torch.where(away.abs() < near, away.abs(), shared) + half * (away > 0)
-
-
-def positions(begin: Sequence[int], tokens: int) -> Tensor:
-    """The positions of the next tokens, [sequences, tokens]."""
-    return torch.tensor(begin)[:, None] + torch.arange(tokens)
-
-
-@lru_cache(maxsize=8)  # the same in all layers
-def _angles(rope: Rope, begin: tuple[int, ...], tokens: int) -> tuple[Tensor, Tensor]:
-    """RoPE's cosines and sines, [sequences, 1, tokens, values]."""
-    inv_freq, scale = frequencies(*rope)
-    angles = positions(begin, tokens)[..., None].float() * inv_freq
-    angles = torch.cat([angles, angles], dim=-1)[:, None]
-    return angles.cos() * scale, angles.sin() * scale
-
-
-def _rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    if (size := cos.shape[-1]) < x.shape[-1]:
-        return torch.cat([_rotate(x[..., :size], cos, sin), x[..., size:]], dim=-1)
-    first, second = x.chunk(2, dim=-1)
-    return x * cos + torch.cat([-second, first], dim=-1) * sin

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor, nn
 
-from p2pnet.compute.batch import Batch
-from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
-from p2pnet.compute.layers.lora import adapted, pairs
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.backends.backend import Backend, Layer
+from p2pnet.compute.backends.plain import PLAIN
+from p2pnet.compute.operations.kv_cache import KVCache
+from p2pnet.compute.operations.lora import pairs
+from p2pnet.compute.operations.projections import Projection
 
 
-class ShortConv(nn.Module):
+class ShortConv(nn.Module, Layer):
     """A causal depthwise convolution between two gates, with the parameter names of transformers.
 
     Its state is the convolution's last inputs, whatever the sequence length.
@@ -25,21 +25,12 @@ class ShortConv(nn.Module):
         self._sizes = [(embed_dim, 3 * embed_dim), (embed_dim, embed_dim)]
 
     def forward(
-        self, x: Tensor, adapter: Tensor | None = None, caches: KVCacheBatch | None = None
+        self, x: Tensor, adapter: Tensor | None = None, *, backend: Backend = PLAIN
     ) -> Tensor:
         into, out = pairs(adapter, self._sizes)
-        projected = adapted(self.in_proj, x, into)
-        if caches is None:
-            caches = KVCacheBatch([KVCache()])
-        return adapted(self.out_proj, caches.each(self.mix, projected), out)
-
-    def forward_packed(self, batch: Batch, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        """The output for a pack, in which each sample begins with an empty state."""
-        into, out = pairs(adapter, self._sizes)
-        (projected,) = batch.backend.project(x, [Projection.of(self.in_proj, into)])
-        samples = torch.split(projected, batch.lengths, dim=1)
-        mixed = torch.cat([self.mix(KVCache(), sample) for sample in samples], dim=1)
-        return batch.backend.project(mixed, [Projection.of(self.out_proj, out)])[0]
+        (projected,) = backend.project(x, [Projection.of(self.in_proj, into)])
+        mixed = backend.convolve(self.mix, projected)
+        return backend.project(mixed, [Projection.of(self.out_proj, out)])[0]
 
     def mix(self, cache: KVCache, projected: Tensor) -> Tensor:
         """Gates and convolves the next chunk's projections, and advances the cache.

@@ -13,8 +13,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from p2pnet.compute.backends.backend import Layer
 from p2pnet.compute.devices import copied
-from p2pnet.compute.layers.projections import FrozenMatrix
+from p2pnet.compute.operations.projections import FrozenMatrix
 from p2pnet.compute.quantization import INT4
 from p2pnet.compute.stored_weights import StoredWeight
 from p2pnet.compute.weights.dequantize import dequantized
@@ -23,6 +24,7 @@ from p2pnet.compute.weights.device_products import (
     fused_product,
     has_fused_product,
 )
+from p2pnet.compute.weights.frozen_layer import multiply
 from p2pnet.hops.tensors import Array
 
 Stored = TypeVar("Stored", Tensor, Array)
@@ -109,11 +111,10 @@ def _tested(rows: int, columns: int) -> tuple[int, int]:
     return 128 + rows % 128, 128 + columns % 128
 
 
-class QuantizedLinear(_Matrix):
+class QuantizedLinear(_Matrix, Layer):
     """A Linear with a quantized weight."""
 
-    forward = FrozenMatrix.multiply
-    forward_tokens = FrozenMatrix.multiply_tokens
+    forward = multiply
 
 
 class QuantizedEmbedding(_Matrix):
@@ -125,4 +126,4 @@ class QuantizedEmbedding(_Matrix):
     def forward(self, tokens: Tensor) -> Tensor:
         return self.rows(tokens.flatten()).view(*tokens.shape, -1)
 
-    scores = FrozenMatrix.multiply  # the output of the TiedLinear that shares this weight
+    scores = multiply  # the output of the TiedLinear that shares this weight

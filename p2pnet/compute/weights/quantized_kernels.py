@@ -14,11 +14,13 @@ import torch
 from torch import Tensor
 
 from p2pnet.base.installation import install_command
+from p2pnet.compute.backends.backend import Layer
 from p2pnet.compute.devices import copied
-from p2pnet.compute.layers.projections import FrozenMatrix
+from p2pnet.compute.operations.projections import FrozenMatrix
 from p2pnet.compute.quantization import dequantize
 from p2pnet.compute.stored_weights import StoredWeight
 from p2pnet.compute.weights.dequantize import dequantized
+from p2pnet.compute.weights.frozen_layer import multiply
 from p2pnet.compute.weights.quantized import selected
 from p2pnet.hops.tensors import Array
 
@@ -31,7 +33,7 @@ logger = logging.getLogger(__name__)
 _VOCABULARY = 8192  # a matrix with at least this many rows may be an LM head
 
 
-class KernelLinear(FrozenMatrix):
+class KernelLinear(FrozenMatrix, Layer):
     """A Linear with a quantized weight. With `scores`, its outputs may be logits.
 
     Attributes:
@@ -71,8 +73,7 @@ class KernelLinear(FrozenMatrix):
     def infer(self, x: Tensor) -> Tensor:
         return torch.from_numpy(self.on_arrays(x.numpy()))
 
-    forward = FrozenMatrix.multiply
-    forward_tokens = FrozenMatrix.multiply_tokens
+    forward = multiply
 
 
 class KernelEmbedding(FrozenMatrix):
@@ -101,7 +102,7 @@ class KernelEmbedding(FrozenMatrix):
     def infer(self, x: Tensor) -> Tensor:
         return torch.from_numpy(self.on_arrays(x.numpy()))
 
-    scores = FrozenMatrix.multiply  # the output of the TiedLinear that shares this weight
+    scores = multiply  # the output of the TiedLinear that shares this weight
 
 
 def _product(parts: Mapping[str, Array], bias: Array | None, scores: bool, exact: bool) -> Product:

@@ -12,10 +12,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pnet.compute.backends.backend import Layer
 from p2pnet.compute.devices import copied
-from p2pnet.compute.layers.projections import FrozenMatrix
+from p2pnet.compute.operations.projections import FrozenMatrix
 from p2pnet.compute.stored_weights import StoredWeight
 from p2pnet.compute.weights.dequantize import dequantized
+from p2pnet.compute.weights.frozen_layer import multiply
 from p2pnet.compute.weights.layer_window import LayerWindow
 from p2pnet.compute.weights.quantized import QuantizedLinear, selected
 from p2pnet.compute.weights.quantized_kernels import KernelLinear, can_add_products
@@ -41,7 +43,7 @@ class StreamedRows(FrozenMatrix):
         read = {suffix: copied(part[some]).to(self._device) for suffix, part in self._parts.items()}
         return dequantized(selected(read, slice(None), columns, self.columns))
 
-    forward: Callable[..., Tensor] = FrozenMatrix.multiply
+    forward: Callable[..., Tensor] = multiply
 
 
 class StreamedEmbedding(StreamedRows):
@@ -50,10 +52,10 @@ class StreamedEmbedding(StreamedRows):
     def forward(self, tokens: Tensor) -> Tensor:
         return self.rows(tokens.flatten()).view(*tokens.shape, -1)
 
-    scores = FrozenMatrix.multiply
+    scores = multiply
 
 
-class StreamedLinear(StreamedRows):
+class StreamedLinear(StreamedRows, Layer):
     """A Linear whose weight is in memory while a window is at its layer."""
 
     def __init__(
@@ -74,8 +76,6 @@ class StreamedLinear(StreamedRows):
         super().__init__(parts, bias, device)
         self.can_add_product = kernels and can_add_products()
         self._loaded = window.add(layer, load)
-
-    forward_tokens = FrozenMatrix.multiply_tokens
 
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
         return self._loaded().rows(which, columns)

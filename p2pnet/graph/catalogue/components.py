@@ -323,7 +323,7 @@ COMPONENTS: dict[str, Component] = {
     ),
     "RotaryAttention": Component(
         # causal unless `ahead`; `rope` and `rope_scaling`: see
-        # `p2pnet.compute.layers.rotary_attention.frequencies`
+        # `p2pnet.compute.rope.frequencies`
         keys=(
             integer("embed_dim"),
             integer("num_heads"),

@@ -29,8 +29,8 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import LOSSY, Array
 
 if TYPE_CHECKING:
-    from p2pnet.compute.layers.kv_cache import KVCache
-    from p2pnet.vnode.decoding.decoder import Decoder
+    from p2pnet.compute.operations.kv_cache import KVCache
+    from p2pnet.vnode.inference.decoder import Decoder
     from p2pnet.vnode.inference.runner import InferenceRunner
 
 _REPLIES_MAX = 32  # in progress; larger batches are no faster
@@ -241,7 +241,7 @@ class _Batch:
         self._branches = [new for each in map(self._advance, branches, logits) for new in each]
 
     def _forward(self, tokens: Sequence[Sequence[int]], caches: Sequence[_Caches]) -> Array:
-        from p2pnet.compute.layers.kv_cache import KVCacheBatch
+        from p2pnet.compute.operations.kv_cache import KVCacheBatch
 
         graph = self._graph
         inputs = dict.fromkeys(graph.consumers(*graph.inputs), np.array(tokens, np.int64))

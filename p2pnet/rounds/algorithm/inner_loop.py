@@ -45,7 +45,7 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 
 if TYPE_CHECKING:
-    from p2pnet.compute.backends.backend import Backend
+    from p2pnet.compute.backends.packs import PackBackend
 
 INFERENCE_GAP_S = 0.25  # the longest pause between two batches that still holds training back
 MAKING_SHARE = 1 / 3  # of a step's time, for an objective's batch; it is only shown to the user
@@ -120,7 +120,7 @@ class InnerLoop:
         self._compute, self._spare = compute, spare
         self.device, self.pack_tokens = compute.device, 0
         self._make_runner = make_runner or StageRunner
-        self.backend: Backend | None = None
+        self.backend: PackBackend | None = None
         self._frozen: StageRunner | None = None
         self._lacks_kernels = self._needs_float32 = False
         # The last inner loop's trainer, and its reference model, if they can be used again.
@@ -336,7 +336,7 @@ def _has_fast_float16(device: str) -> bool:
     return has_fast_float16(device)
 
 
-def _backend_for(graph: CompiledGraph, frozen: StageRunner) -> Backend | None:
+def _backend_for(graph: CompiledGraph, frozen: StageRunner) -> PackBackend | None:
     from p2pnet.vnode.training.gpu_trainer import backend_for  # torch
 
     return backend_for(outer_step.local_graph(graph, "", 0), frozen)

@@ -26,7 +26,6 @@ from p2pnet.hops.refusals import clip
 from p2pnet.platforms.system import trim_heap
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, orchestrator_pb2
-from p2pnet.vnode.decoding.decoder import Decoder
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.device_choice import devices_with_room
@@ -34,6 +33,7 @@ from p2pnet.vnode.hosting.extensions import Gateways, RemoteLayers
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
+from p2pnet.vnode.inference.decoder import Decoder
 from p2pnet.vnode.router import HopRouter
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -280,7 +280,7 @@ async def load_vnode(
 
     Raises:
         ForgedError: the state is not that of the network's `base_step`.
-        P2PNetError: see `BlobService.fetch` and `StageRunner.do_make`.
+        P2PNetError: see `BlobService.fetch` and `ComponentStates.do_make`.
     """
     key, state = b"", None
     if ref is not None:

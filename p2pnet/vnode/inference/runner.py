@@ -15,7 +15,7 @@ from p2pnet.compute.state import to_array, to_tensor
 from p2pnet.errors import MalformedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.decoding.decoder import Decoder
+from p2pnet.vnode.inference.decoder import Decoder
 from p2pnet.vnode.inference.evaluator import (
     NodeEvaluator,
     array_as_received,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class InferenceRunner(NodeEvaluator):
-    """Runs inference on some VNodes of a network. The subclass `StageRunner` loads them."""
+    """Runs inference on some VNodes of a network. The subclass `ComponentStates` loads them."""
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str) -> None:
         super().__init__(graph, vnodes, device)

@@ -24,11 +24,11 @@ from torch import Tensor, nn
 from p2pnet.compute.components import ALONE, InferenceComponent
 from p2pnet.compute.devices import CPU_DEVICE, moved, seeded
 from p2pnet.compute.layers.buffers import Buffers
-from p2pnet.compute.layers.head_loss import head_loss
 from p2pnet.compute.layers.input_validation import dtype_and_shape
 from p2pnet.compute.layers.modules import LocalHead
-from p2pnet.compute.layers.packed import forward_packed, forward_tokens
+from p2pnet.compute.operations.head_loss import head_loss
 from p2pnet.compute.optimizers import Optimizer, clip_scale
+from p2pnet.compute.packed_forward import forward_packed, forward_tokens
 from p2pnet.compute.state import OPTIMIZER, Expected, check_state
 from p2pnet.compute.token_weights import TokenWeights
 from p2pnet.errors import MalformedError

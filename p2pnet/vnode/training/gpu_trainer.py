@@ -13,12 +13,13 @@ from itertools import accumulate, pairwise
 import numpy as np
 import torch
 
-from p2pnet.compute.backends.backend import Backend, TokenLosses
 from p2pnet.compute.backends.choice import choose_backend
 from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.backends.gpu.captured import GraphCache
+from p2pnet.compute.backends.packs import PackBackend
 from p2pnet.compute.joined_packs import JoinedPack, Samples, groups_of
 from p2pnet.compute.model import EagerPasses, Model, Passes
+from p2pnet.compute.operations.head_loss import TokenLosses
 from p2pnet.compute.optimizers import Optimizer, clip_scale
 from p2pnet.compute.state import PARAM
 from p2pnet.compute.token_weights import GradientRecorder, LogprobRecorder, TokenWeights
@@ -37,7 +38,7 @@ from p2pnet.vnode.training.step_events import Metrics
 logger = logging.getLogger(__name__)
 
 
-def backend_for(graph: CompiledGraph, frozen: StageRunner) -> Backend | None:
+def backend_for(graph: CompiledGraph, frozen: StageRunner) -> PackBackend | None:
     """The backend for a `GpuTrainer`, after a check; None if a `LocalTrainer` must train.
 
     Args:
@@ -69,7 +70,7 @@ class GpuTrainer(LocalTrainer):
         after_step: int,
         device: str,
         frozen: StageRunner | None,
-        backend: Backend,
+        backend: PackBackend,
     ) -> None:
         super().__init__(graph, states, after_step, device, None, frozen, is_inner_loop=True)
         self.backend, self._model = backend, _model_of(self.runner)
@@ -156,7 +157,7 @@ class GpuTrainer(LocalTrainer):
         return found
 
     def _accumulate(
-        self, backend: Backend, packs: Sequence[Samples], weights: Sequence[TokenWeights]
+        self, backend: PackBackend, packs: Sequence[Samples], weights: Sequence[TokenWeights]
     ) -> Iterator[int]:
         """Computes a step's gradients and metrics, and yields how many packs are done."""
         self._model.all_gradients.zero_()
@@ -191,7 +192,7 @@ class GpuTrainer(LocalTrainer):
             self._pack_limits.add(limit)
         return groups
 
-    def _passes(self, backend: Backend, pack: JoinedPack, *, learns: bool) -> Passes:
+    def _passes(self, backend: PackBackend, pack: JoinedPack, *, learns: bool) -> Passes:
         graph, tokens = self._graph, pack.shape.tokens
         room_bytes = 0 if backend is FLOAT32 else self._room_bytes
         plan = gpu_memory.checkpointing(graph, tokens, room_bytes) if learns else None

@@ -14,7 +14,7 @@ from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.backends.gpu import attention_kernels, head, kernels
 from p2pnet.compute.backends.gpu.attention_kernels import Heads, fastest_kernel, why_unusable
 from p2pnet.compute.batch import Batch
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.operations.projections import Projection
 from p2pnet.compute.quantization import KINDS, quantize
 from p2pnet.compute.weights.quantized import QuantizedLinear
 
@@ -121,17 +121,19 @@ def test_experts(backend):
         for size in sizes
     ]
     x = random(TOKENS, WIDTH)
-    assert_conforms(backend, lambda each: each.experts(x, counts, mlps), [x])
+    assert_conforms(backend, lambda each: each.expert_mlps(x, counts, mlps), [x])
 
 
 @pytest.mark.parametrize("size", [1e-6, 1e6])
 @pytest.mark.parametrize(
     "settings",
     [
-        AttentionSettings(ROPE),
-        AttentionSettings(None, window=5, scale=0.1),
-        AttentionSettings((8, *ROPE[1:]), sinks=torch.tensor([-1.0, 0, 1, 3], device=DEVICE)),
-        AttentionSettings(ROPE, query_scales=torch.linspace(1, 2, TOKENS, device=DEVICE)),
+        AttentionSettings((4, 2), 16, ROPE),
+        AttentionSettings((4, 2), 16, None, window=5, scale=0.1),
+        AttentionSettings(
+            (4, 2), 16, (8, *ROPE[1:]), sinks=torch.tensor([-1.0, 0, 1, 3], device=DEVICE)
+        ),
+        AttentionSettings((4, 2), 16, ROPE, query_scales=lambda places: 1 + places / 40),
     ],
     ids=["rope", "window", "sinks", "query scales"],
 )
@@ -140,9 +142,9 @@ def test_attention(backend, settings, size):
     given = [random(TOKENS, 4, 16), random(TOKENS, 2, 16), random(TOKENS, 2, 16, size=size)]
 
     def operation(each):
-        batch = Batch.of(each, lengths, torch.device(DEVICE))
+        batch = Batch.of(lengths, torch.device(DEVICE))
         batch.starts = torch.tensor([0, *np.cumsum(lengths)], dtype=torch.int32, device=DEVICE)
-        return each.attend(batch, *given, settings)
+        return each.of(batch).attend_pack(*given, settings)
 
     assert_conforms(backend, operation, given, sizes=1e-3 * size)
 

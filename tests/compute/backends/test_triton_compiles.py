@@ -17,7 +17,7 @@ from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
 from p2pnet.compute.backends.gpu.triton_kernels import TritonKernels
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.operations.projections import Projection
 from p2pnet.compute.quantization import KINDS, quantize
 from p2pnet.compute.weights.quantized import QuantizedLinear
 

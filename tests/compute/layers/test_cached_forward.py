@@ -10,8 +10,8 @@ from component_cases import (
 )
 from torch import Tensor
 
-from p2pnet.compute.layers.cached_forward import infer_cached, new_cache
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.cached_forward import infer_cached, new_cache
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.errors import MalformedError
 
 SEQUENCES = (

@@ -5,7 +5,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from p2pnet.compute.layers import projections
+from p2pnet.compute.operations import projections
 from p2pnet.compute.quantization import BFLOAT16, INT4, KINDS, SCALES, dequantize, quantize
 from p2pnet.compute.weights.quantized import QuantizedEmbedding, QuantizedLinear
 from p2pnet.compute.weights.quantized_kernels import KernelEmbedding, KernelLinear

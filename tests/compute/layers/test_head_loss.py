@@ -8,8 +8,8 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from p2pnet.compute.layers import head_loss as tested
-from p2pnet.compute.layers.head_loss import head_loss
+from p2pnet.compute.operations import head_loss as tested
+from p2pnet.compute.operations.head_loss import head_loss
 
 
 @pytest.mark.parametrize("trained", [0, 1, 17])

@@ -5,12 +5,13 @@ import torch
 from other_device import DEVICE, other_device
 from torch import nn
 
-from p2pnet.compute.backends.cpu import packed_attention
+from p2pnet.compute import packed_forward
 from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.batch import Batch, SharedPrefixes
 from p2pnet.compute.components import InferenceComponent
-from p2pnet.compute.layers import packed as packed_layers
-from p2pnet.compute.layers.packed import forward_packed, forward_tokens
+from p2pnet.compute.layers.rotary_attention import RotaryAttention
+from p2pnet.compute.operations import packed_attention
+from p2pnet.compute.packed_forward import forward_packed, forward_tokens
 from p2pnet.compute.parallel import tiling
 from p2pnet.compute.quantization import KINDS, quantize
 from p2pnet.compute.state import PARAM
@@ -46,7 +47,7 @@ def inputs_of(module):
 
 
 def packed(module, inputs):
-    if hasattr(module, "forward_packed"):
+    if isinstance(module, RotaryAttention):
         return forward_packed(module, inputs, POSITIONS)
     return forward_tokens(module, inputs)
 
@@ -81,9 +82,8 @@ def test_shared_queries_give_the_gradients_of_repeated_ones(config, tile_workers
     def gradients(*, shares_queries):
         shared = SharedPrefixes(positions, positions.device)
         shared.shares_queries = shares_queries
-        output = module.forward_packed(
-            Batch.of(FLOAT32, shared.lengths, positions.device, shared), *inputs
-        )
+        backend = FLOAT32.of(Batch.of(shared.lengths, positions.device, shared))
+        output = module(*inputs, backend=backend)
         return with_gradients(output, [*inputs, *module.parameters()])
 
     with tiling(tile_workers):
@@ -101,7 +101,7 @@ def test_another_device_gives_the_same_results(kind, config):
         inputs = [each.detach().to(DEVICE).requires_grad_() for each in inputs]
         found = with_gradients(packed(module, inputs), [*inputs, *module.parameters()])
         found = [each.detach().cpu() for each in found]
-    packed_layers._batch.cache_clear()
+    packed_forward._batch.cache_clear()
     torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-4)
 
 

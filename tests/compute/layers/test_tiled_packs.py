@@ -54,10 +54,10 @@ def small_tiles(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (
         "graph.tiles",
         "compute.tiles",
-        "compute.backends.cpu.packed_attention",
+        "compute.operations.packed_attention",
     ):
         monkeypatch.setattr(f"p2pnet.{module}.TILE_WORK_MIN", 1)
-    monkeypatch.setattr("p2pnet.compute.backends.cpu.packed_attention._TILE_SCORES", 1)
+    monkeypatch.setattr("p2pnet.compute.operations.packed_attention._TILE_SCORES", 1)
 
 
 @cache

@@ -34,8 +34,8 @@ from p2pnet.language.generation.generator import BEGINNING, TextGenerator
 from p2pnet.language.text.tokenizer import ByteTokenizer
 from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.decoding.decoder import Decoder
 from p2pnet.vnode.inference import batching, inference_shell
+from p2pnet.vnode.inference.decoder import Decoder
 from p2pnet.vnode.inference.sampling import Sampler, Sampling
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -16,7 +16,7 @@ from random_adapters import adapted_runner
 
 from p2pnet.compute.backends.cpu.kernels import codegen, matmul
 from p2pnet.compute.backends.cpu.kernels.codegen import Cpu
-from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCache, KVCacheBatch
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.training_mode import Packed
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint

@@ -14,9 +14,8 @@ import pytest
 import torch
 from other_device import COUNTS, DEVICE, other_device
 
-from p2pnet.compute.layers import head_loss, projections
-from p2pnet.compute.layers import rotary_attention as attention
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.operations import head_loss, projections, rotation
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.compute.quantization import KINDS, dequantize, quantize
 from p2pnet.compute.weights import quantized
 from p2pnet.compute.weights.device_products import has_fused_product
@@ -165,7 +164,7 @@ def decode(layers: int, weights: str, device: str, has_adapter: bool) -> Any:
 def test_decoding_neither_copies_nor_expands_per_layer(weights: str, has_adapter: bool) -> None:
     counts = []
     for layers in (1, 2):
-        attention._angles.cache_clear()
+        rotation._angles.cache_clear()
         with other_device():
             found = decode(layers, weights, DEVICE, has_adapter)
         counts.append(COUNTS.copy())

@@ -27,7 +27,7 @@ from model_families import (
 )
 from scale import first
 
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.errors import SpecError
 from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint

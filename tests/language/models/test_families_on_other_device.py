@@ -12,7 +12,7 @@ import pytest
 from model_families import MODELS, TOKENS, outputs, saved
 from other_device import DEVICE, OnDevice, other_device
 
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.compute.quantization import KINDS, plain
 from p2pnet.compute.state import decode_state, encode_state
 from p2pnet.compute.weights import quantized

@@ -13,7 +13,7 @@ import torch
 from model_families import MINISTRAL_ROPE, MODELS, TOKENS, outputs, runner, saved
 from safetensors.torch import save_file
 
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.compute.weights import quantized_kernels
 from p2pnet.errors import SpecError
 from p2pnet.graph.spec import load_spec

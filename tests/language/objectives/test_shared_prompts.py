@@ -11,7 +11,7 @@ from model_families import MODELS, saved
 from random_adapters import adapted_runner, random_state
 from tiny_language import language_graph
 
-from p2pnet.compute.layers.packed import forward_packed
+from p2pnet.compute.packed_forward import forward_packed
 from p2pnet.compute.state import decode_state
 from p2pnet.compute.token_weights import TokenWeights
 from p2pnet.data.packing import pack, pack_sharing, trained_tokens

@@ -9,7 +9,7 @@ import pytest
 from one_stage import host_all, part
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
-from p2pnet.compute.layers.kv_cache import KVCache
+from p2pnet.compute.operations.kv_cache import KVCache
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.batch_runner import Failure
@@ -100,8 +100,8 @@ def test_host_generates_until_a_sequence_ends_or_time_is_up() -> None:
 @pytest.mark.medium
 def test_sequences_join_and_leave_a_batch(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each gets the same logits as alone, and none keeps the memory of finished ones alive."""
-    monkeypatch.setattr("p2pnet.compute.layers.kv_cache.BLOCK", room)
-    monkeypatch.setattr("p2pnet.compute.layers.kv_cache._SOON", 1)
+    monkeypatch.setattr("p2pnet.compute.operations.kv_cache.BLOCK", room)
+    monkeypatch.setattr("p2pnet.compute.operations.kv_cache._SOON", 1)
     hosted, stage = host_all(language_graph())
     texts = np.random.default_rng(3).integers(0, 256, (4, CONTEXT))
     sessions, at = [Session() for _ in texts], [0] * len(texts)

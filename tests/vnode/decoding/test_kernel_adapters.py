@@ -9,8 +9,8 @@ import torch
 from model_families import MODELS, TOKENS, outputs, saved
 from random_adapters import adapted_runner, random_state
 
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
 from p2pnet.compute.layers.lora import Adapter
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint

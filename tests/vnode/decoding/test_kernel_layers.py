@@ -11,12 +11,12 @@ import pytest
 import torch
 from model_families import MODELS, TOKENS, outputs, runner, saved
 
+from p2pnet.compute.backends.cpu.graph_capture import CapturedGraph, run_eagerly
 from p2pnet.compute.backends.cpu.kernels import launch
 from p2pnet.compute.backends.cpu.kernels.threads import ThreadGovernor
-from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCache, KVCacheBatch
 from p2pnet.compute.weights import quantized_kernels
 from p2pnet.errors import MalformedError
-from p2pnet.vnode.decoding.graph_capture import CapturedGraph, run_eagerly
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 NODE = "layers.0.self_attn"

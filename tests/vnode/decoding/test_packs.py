@@ -12,7 +12,7 @@ from random_adapters import adapted_runner
 from tiny_language import language_graph
 
 from p2pnet.client.inference.packs import Packer, Query, Row
-from p2pnet.compute.layers.kv_cache import KVCacheBatch
+from p2pnet.compute.operations.kv_cache import KVCacheBatch
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.stages import inference_stages_of
 from p2pnet.language.checkpoints.checkpoint import open_checkpoint

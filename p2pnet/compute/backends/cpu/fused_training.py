@@ -26,8 +26,8 @@ from p2pnet.compute.backends.cpu.kernels import (
 )
 from p2pnet.compute.backends.cpu.kernels.elementwise import Norm
 from p2pnet.compute.backends.cpu.kernels.launch import Plan
-from p2pnet.compute.layers.lora import Pair, pairs
-from p2pnet.compute.layers.projections import FrozenMatrix, Projection
+from p2pnet.compute.operations.lora import Pair, pairs
+from p2pnet.compute.operations.projections import FrozenMatrix, Projection
 from p2pnet.compute.parallel import TILE_WORKERS
 from p2pnet.compute.tiles import in_tiles
 from p2pnet.graph.tiles import TILE_WORK_MIN

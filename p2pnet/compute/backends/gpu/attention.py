@@ -42,10 +42,8 @@ def attend(
     value: Tensor,
     settings: AttentionSettings,
 ) -> Tensor:
-    """`Backend.attend`. Sinks get no gradient."""
-    rope, window, scale, sinks, query_scales = settings
-    if query_scales is not None:
-        query = query * query_scales[:, None, None]
+    """`PackBackend.attend_pack`, without query scales. Sinks get no gradient."""
+    rope, window, scale, sinks = settings.rope, settings.window, settings.scale, settings.sinks
     scales = _Scales(kernels, None if rope is None else batch.angles(rope), _scale_of(value))
     query, key, value = _ToHalf.apply(scales, query, key, value)  # type: ignore[no-untyped-call]
     output = kernel(batch, query, key, value, window, scale or query.shape[-1] ** -0.5, sinks)

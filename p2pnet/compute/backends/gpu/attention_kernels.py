@@ -15,10 +15,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from p2pnet.compute.backends.cpu.packed_attention import attend
-from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.batch import Batch
 from p2pnet.compute.devices import is_out_of_memory
+from p2pnet.compute.operations.packed_attention import attend
 
 logger = logging.getLogger(__name__)
 
@@ -161,7 +160,7 @@ def _results(kernel: AttentionKernel, heads: Heads, device: torch.device) -> lis
     """The output and the gradients for some samples, after which empty ones follow."""
     lengths, generator = (333, 1, 50), torch.Generator().manual_seed(0)
     starts = torch.tensor([*accumulate((0, *lengths, 0, 0))], dtype=torch.int32).to(device)
-    batch = Batch(FLOAT32, lengths, starts, starts=starts, longest=512)
+    batch = Batch(lengths, starts, starts=starts, longest=512)
 
     def random(count: int) -> Tensor:
         values = torch.randn(sum(lengths), count, heads.size, generator=generator)

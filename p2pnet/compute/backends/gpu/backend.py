@@ -1,4 +1,4 @@
-"""`Backend` with float16 products; see the package."""
+"""`PackBackend` with float16 products; see the package."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from p2pnet.compute.backends.backend import AttentionSettings, Backend, Mlp, TokenLosses
+from p2pnet.compute.backends.backend import AttentionSettings, Mlp
 from p2pnet.compute.backends.float32 import FLOAT32
 from p2pnet.compute.backends.gpu import attention, products
 from p2pnet.compute.backends.gpu.attention_kernels import AttentionKernel, Heads, fastest_kernel
 from p2pnet.compute.backends.gpu.head import head_loss
 from p2pnet.compute.backends.gpu.kernels import Kernels
 from p2pnet.compute.backends.gpu.products import ExpertStacks, Stack, WeightNorms
-from p2pnet.compute.batch import Batch
-from p2pnet.compute.layers.gates import gated
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.backends.packs import PackBackend
+from p2pnet.compute.operations.head_loss import TokenLosses
+from p2pnet.compute.operations.projections import Projection
 
 
-class GpuBackend(Backend):
+class GpuBackend(PackBackend):
     """Computes for one model. Its batches have no shared prefixes.
 
     Args:
@@ -30,6 +30,7 @@ class GpuBackend(Backend):
     def __init__(
         self, kernels: Kernels | None = None, attention_kernels: Sequence[AttentionKernel] = ()
     ) -> None:
+        super().__init__()
         self._kernels, self._attention_kernels = kernels or Kernels(), tuple(attention_kernels)
         self._norms = WeightNorms()
         self._used: dict[str, None] = {}  # the names of the attention kernels
@@ -50,36 +51,33 @@ class GpuBackend(Backend):
         return [output.view(*x.shape[:-1], output.shape[1]) for output in outputs]
 
     def gated_mlp(self, x: Tensor, mlp: Mlp) -> Tensor:
-        if not len(x):
+        if not x.numel():
             return FLOAT32.gated_mlp(x, mlp)
         if _has_bias(mlp):
-            hidden = gated(mlp.activation, *self.project(x, [mlp.gate, mlp.up]))
-            return self.linear(hidden, mlp.down)
+            return super().gated_mlp(x, mlp)
         into, down = self._stack(mlp.gate, mlp.up), self._stack(mlp.down)
-        return products.gated_mlp(x, into, down, mlp.activation)
+        return products.gated_mlp(x.flatten(0, -2), into, down, mlp.activation).view_as(x)
 
-    def experts(self, x: Tensor, counts: Sequence[int], mlps: Sequence[Mlp]) -> Tensor:
-        if not len(x) or any(mlp.learns or _has_bias(mlp) for mlp in mlps):
-            return super().experts(x, counts, mlps)
+    def expert_mlps(self, x: Tensor, counts: Sequence[int], mlps: Sequence[Mlp]) -> Tensor:
+        if any(mlp.learns or _has_bias(mlp) for mlp in mlps):
+            return super().expert_mlps(x, counts, mlps)
         into = ExpertStacks([self._stack(mlp.gate, mlp.up) for mlp in mlps], counts)
         down = ExpertStacks([self._stack(mlp.down) for mlp in mlps], counts)
         return products.gated_mlp(x, into, down, mlps[0].activation)
 
-    def rms_norm(self, norm: nn.RMSNorm, x: Tensor) -> Tensor:
-        output: Tensor = norm(x)
-        return output
-
-    def attend(
-        self, batch: Batch, query: Tensor, key: Tensor, value: Tensor, settings: AttentionSettings
+    def attend_pack(
+        self, query: Tensor, key: Tensor, value: Tensor, settings: AttentionSettings
     ) -> Tensor:
         sinks = settings.sinks
-        if sinks is not None and sinks.requires_grad:
-            return FLOAT32.attend(batch, query, key, value, settings)
+        if settings.dropout or (sinks is not None and sinks.requires_grad):
+            return FLOAT32.of(self.batch).attend_pack(query, key, value, settings)
+        if (scales := self.query_scales(settings)) is not None:
+            query = query * scales
         group = query.shape[1] // key.shape[1]
         heads = Heads(query.shape[2], group, settings.window > 0, sinks is not None)
         kernel = fastest_kernel(self._attention_kernels, heads, query.device)
         self._used[kernel.__name__.replace("_", " ")] = None
-        return attention.attend(self._kernels, kernel, batch, query, key, value, settings)
+        return attention.attend(self._kernels, kernel, self.batch, query, key, value, settings)
 
     def head_loss(self, head: nn.Module, x: Tensor, targets: Tensor, cap: float) -> TokenLosses:
         stack = self._stack(Projection.of(head))

@@ -13,11 +13,12 @@ from functools import cache
 import torch
 
 from p2pnet.base.core import keep_latest
-from p2pnet.compute.backends.backend import Backend, TokenLosses
+from p2pnet.compute.backends.packs import PackBackend
 from p2pnet.compute.devices import is_out_of_memory
 from p2pnet.compute.joined_packs import JoinedPack, Shape
-from p2pnet.compute.layers.projections import FrozenMatrix
 from p2pnet.compute.model import EagerPasses, Model, Passes
+from p2pnet.compute.operations.head_loss import TokenLosses
+from p2pnet.compute.operations.projections import FrozenMatrix
 from p2pnet.graph.gpu_memory import Checkpointing
 
 logger = logging.getLogger(__name__)
@@ -76,7 +77,7 @@ def _stream(device: int) -> torch.cuda.Stream:
 class GraphCache:
     """The captured passes of an adapter. A shape is captured when it comes for the second time."""
 
-    def __init__(self, model: Model, backend: Backend) -> None:
+    def __init__(self, model: Model, backend: PackBackend) -> None:
         self._model, self._backend = model, backend
         layers = (layer for module in model.modules.values() for layer in module.modules())
         self._matrices = [layer for layer in layers if isinstance(layer, FrozenMatrix)]

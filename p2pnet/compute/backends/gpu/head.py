@@ -13,9 +13,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2pnet.compute.backends.backend import TokenLosses
 from p2pnet.compute.backends.gpu.kernels import Scaled, wide_product
 from p2pnet.compute.backends.gpu.products import Stack, weight_gradient
+from p2pnet.compute.operations.head_loss import TokenLosses
 
 _SLICE_VALUES = 1 << 25  # of a slice's logits, and of its weights
 _ROWS = 128  # a slice has a multiple of so many, which suits the matrix units
@@ -39,7 +39,7 @@ class _Slice(NamedTuple):
 
 
 def head_loss(head: Stack, hidden: Tensor, targets: Tensor, cap: float) -> TokenLosses:
-    """`Backend.head_loss`, for a stack of one layer."""
+    """`PackBackend.head_loss`, for a stack of one layer."""
     x = head.kernels.to_half(hidden)
     # For each token: its target's logit, and the highest and the logarithmic sum of the others.
     right, top, others = (torch.full_like(x.scales, _LOWEST) for _ in range(3))

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2pnet.compute.layers.gates import gated
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.operations.gates import gated
+from p2pnet.compute.operations.projections import Projection
 from p2pnet.compute.rope import Angles
 
 ROW_NORM_MAX, WEIGHT_NORM_MAX = 2.0**7, 2.0**6

@@ -24,7 +24,7 @@ from p2pnet.compute.backends.gpu.kernels import (
     weight_scale,
     wide_product,
 )
-from p2pnet.compute.layers.projections import FrozenMatrix, Projection
+from p2pnet.compute.operations.projections import FrozenMatrix, Projection
 
 
 class WeightNorms:

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from p2pnet.compute.backends.gpu import kernels
 from p2pnet.compute.backends.gpu.kernels import Kernels, Scaled, empty_scaled
-from p2pnet.compute.layers.projections import Projection
+from p2pnet.compute.operations.projections import Projection
 from p2pnet.compute.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 from p2pnet.compute.rope import Angles
 from p2pnet.compute.stored_weights import FLOAT32

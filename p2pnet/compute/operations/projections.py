@@ -19,19 +19,17 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor, nn
 
-from p2pnet.compute.layers.lora import Pair, add_lora, pairs
+from p2pnet.compute.operations.lora import Pair
 from p2pnet.compute.parallel import IS_FUSED
 from p2pnet.compute.tiles import in_tiles, product, tiles
 from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
-    from p2pnet.compute.backends.backend import Backend
     from p2pnet.compute.backends.cpu.kernels.launch import Plan
 
 _BLOCK_VALUES = 1 << 21  # smaller blocks make the products slower
 _GPU_BLOCK_VALUES = 1 << 25  # on a GPU, each block costs several kernel launches
 _SHORT_PACK_TOKENS = 512  # with more, a BLAS makes up for dequantizing into main memory
-_FUSED_PACK_TOKENS = 1024  # the same, if the kernels also save torch's other operations
 
 
 class FrozenMatrix(nn.Module):
@@ -65,20 +63,8 @@ class FrozenMatrix(nn.Module):
         raise NotImplementedError
 
     def infer(self, x: Tensor) -> Tensor:
-        """`multiply` for inference, which may round differently."""
+        """Like `F.linear(x, weight, bias)` without autograd. It may round unlike training."""
         raise NotImplementedError
-
-    def multiply(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        """Like `F.linear(x, weight, bias)`, with an optional LoRA adapter."""
-        (pair,) = pairs(adapter, [(self.columns, self.vocabulary)])
-        if torch.is_grad_enabled():
-            return project(x, [Projection.of(self, pair)])[0]
-        return add_lora(self.infer(x), x, pair)
-
-    def multiply_tokens(self, backend: Backend, x: Tensor, adapter: Tensor | None = None) -> Tensor:
-        """`multiply` for a pack; see `p2pnet.compute.layers.packed`."""
-        (pair,) = pairs(adapter, [(self.columns, self.vocabulary)])
-        return backend.linear(x, Projection.of(self, pair))
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,12 +181,6 @@ class Projection:
         for begin in range(rows.start, rows.stop, step):
             some = slice(begin, min(begin + step, rows.stop))
             yield some, self.weight.rows(self.stored(some), columns)
-
-
-def can_fuse(layers: Sequence[Projection], x: Tensor) -> bool:
-    """Whether `fused_training` may compute an adapted component with these layers for a pack."""
-    is_short = x.numel() <= _FUSED_PACK_TOKENS * x.shape[-1]
-    return is_short and IS_FUSED.get() and all(layer.has_kernel for layer in layers)
 
 
 def _add_product(

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pnet.compute.layers.kv_cache import causal
+from p2pnet.compute.operations.kv_cache import causal
 from p2pnet.compute.parallel import TILE_WORKERS
 from p2pnet.compute.tiles import in_tiles
 from p2pnet.graph.tiles import TILE_WORK_MIN

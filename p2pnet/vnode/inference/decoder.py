@@ -21,19 +21,18 @@ import numpy as np
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.units import CPU
+from p2pnet.compute.backends.cpu import graph_capture
+from p2pnet.compute.backends.cpu.graph_capture import Caches, CapturedGraph, Dispatch
 from p2pnet.compute.backends.cpu.kernels.threads import on_cores
 from p2pnet.compute.state import to_array, to_tensor
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import COMPONENTS
-from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import BY_TOKEN
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.decoding import graph_capture
-from p2pnet.vnode.decoding.graph_capture import Caches, CapturedGraph, Dispatch
 from p2pnet.vnode.inference.batch_runner import Result, run_concatenated
 from p2pnet.vnode.inference.evaluator import NodeEvaluator, array_as_received, finite_outputs
 from p2pnet.vnode.inference.sampling import Sampler
@@ -43,9 +42,9 @@ from p2pnet.vnode.inference.top_logits import token_score
 from p2pnet.vnode.stage_plan import Operation
 
 if TYPE_CHECKING:
+    from p2pnet.compute.backends.cpu.decoding import KernelForward
     from p2pnet.compute.components import InferenceComponent
-    from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
-    from p2pnet.vnode.decoding.kernel_layers import KernelForward
+    from p2pnet.compute.operations.kv_cache import KVCache, KVCacheBatch
 
 _CAPTURED_TOKENS_MAX = 32  # in a longer chunk, the arithmetic outweighs the dispatch
 _GRAPHS_PER_STAGE = 16  # captured graphs; each batch size needs its own
@@ -111,13 +110,12 @@ class Decoder:
 
         component = self._runner.component(vnode)
         if component.kernels and has_kernels():
-            from p2pnet.vnode.decoding.kernel_layers import kernel_forward, lora_pairs
+            from p2pnet.compute.backends.cpu.decoding import kernel_forward
 
-            lora = []
-            if adapter := self._adapters.get(vnode):
-                sizes = list(matrices(self._graph.node(vnode).param_shapes).values())
-                lora = lora_pairs(self._runner.component(adapter).module, sizes)
-            self._kernel_forwards[vnode] = kernel_forward(component.module, lora)
+            node, adapter = self._graph.node(vnode), self._adapters.get(vnode)
+            matrices = None if adapter is None else self._runner.component(adapter).module
+            inputs = COMPONENTS[node.type].inputs if node.type in COMPONENTS else 0
+            self._kernel_forwards[vnode] = kernel_forward(component.module, inputs, matrices)
 
     def parse_generation(self, request: vnode_pb2.ForwardRequest, tokens: int) -> HostGeneration:
         """The generation that a request asks for after its `tokens` tokens; raises UsageError."""
@@ -136,7 +134,7 @@ class Decoder:
 
     def do_new_caches(self, nodes: Sequence[str]) -> dict[str, KVCache]:
         """Empty caches for the nodes that need one."""
-        from p2pnet.compute.layers.cached_forward import new_cache
+        from p2pnet.compute.cached_forward import new_cache
 
         caches = {node: new_cache(self._runner.component(self._graph.home(node))) for node in nodes}
         for cache in filter(None, caches.values()):
@@ -159,7 +157,7 @@ class Decoder:
             hidden: return the last hidden state instead of the network's output.
             has_time: whether generation on this host may continue for another token.
         """
-        from p2pnet.compute.layers.kv_cache import KVCacheBatch
+        from p2pnet.compute.operations.kv_cache import KVCacheBatch
 
         sessions = [chunk.session.caches or self.do_new_caches(stage.nodes) for chunk in chunks]
         for chunk, caches in zip(chunks, sessions, strict=True):
@@ -190,7 +188,7 @@ class Decoder:
 
     def do_pack(self, stage: Stage, wanted: Sequence[str], pack: Pack) -> Result:
         """Like `do_continue`, for a pack. The network's output is the scores of its targets."""
-        from p2pnet.compute.layers.packed_caches import PackedCaches
+        from p2pnet.compute.operations.packed_caches import PackedCaches
 
         session, counts = pack.session, [segment.tokens for segment in pack.segments]
         each = self._pack_caches(stage, pack)
@@ -227,7 +225,7 @@ class Decoder:
 
     def do_time_decode(self) -> float:
         """Measures the seconds in which the runner's stages decode a token."""
-        from p2pnet.compute.layers.kv_cache import KVCacheBatch
+        from p2pnet.compute.operations.kv_cache import KVCacheBatch
 
         total_s = 0.0
         for stage in inference_stages_of(self._graph, self._runner.vnodes):
@@ -404,8 +402,8 @@ def _local_adapters(runner: NodeEvaluator) -> dict[str, str]:
 
 
 def _infer_cached(component: InferenceComponent, *inputs: Array, caches: KVCacheBatch) -> Array:
+    from p2pnet.compute.cached_forward import infer_cached
     from p2pnet.compute.components import activation
-    from p2pnet.compute.layers.cached_forward import infer_cached
 
     return activation(infer_cached(component, [*map(to_tensor, inputs)], caches))
 

@@ -19,7 +19,7 @@ from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
     from p2pnet.compute.backends.cpu.kernels.launch import Plan
-    from p2pnet.compute.layers.kv_cache import KVCacheBatch
+    from p2pnet.compute.operations.kv_cache import KVCacheBatch
 
 Call = Callable[..., Array]  # takes arrays, and `caches` if it has any
 Step = Callable[[], object]

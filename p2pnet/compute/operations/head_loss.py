@@ -13,13 +13,13 @@ Importing this module imports torch.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import torch
 from torch import Tensor, nn
 
-from p2pnet.compute.backends.backend import TokenLosses
 from p2pnet.compute.preemption import preemption_point
 from p2pnet.compute.tiles import in_tiles, product, tiles
 from p2pnet.compute.token_weights import GradientRecorder, TokenWeights
@@ -29,6 +29,20 @@ _SLICE_VALUES = 1 << 20  # of a slice's logits, and of its weights
 _GPU_SLICE_VALUES = 1 << 24  # on a GPU, each slice costs about 25 kernel launches
 _CHUNK_VALUES = 1 << 24  # of a chunk's logits; fewer tokens at a time make the products slower
 _TILES_MAX = 16  # of the vocabulary; each holds a gradient of the input until all are merged
+
+
+class TokenLosses(NamedTuple):
+    """What the output layer and the cross-entropy give for some tokens.
+
+    Attributes:
+        scores: [2, tokens]: each target's log probability, and 1 where it is the likeliest token.
+        gradient: of each token's loss, with respect to its input.
+        weight_gradients: of the summed loss, for a trainable layer's weight and bias.
+    """
+
+    scores: Tensor
+    gradient: Tensor
+    weight_gradients: Sequence[Tensor] = ()
 
 
 class Head(Protocol):
@@ -72,7 +86,7 @@ def head_of(module: nn.Module) -> Head:
 
 
 def token_losses(module: nn.Module, x: Tensor, targets: Tensor, cap: float) -> TokenLosses:
-    """`Backend.head_loss` in float32."""
+    """`PackBackend.head_loss` in float32."""
     head = head_of(module)
     if any(param.requires_grad for param in module.parameters()):
         right, top, best, total, *gradients = _by_tokens(head, x, targets, cap)

@@ -14,7 +14,7 @@ from itertools import takewhile
 import torch
 from torch import Tensor
 
-from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch, Place
+from p2pnet.compute.operations.kv_cache import KVCache, KVCacheBatch, Place
 
 
 class PackedCaches(KVCacheBatch):

@@ -1,7 +1,7 @@
 """Runs a component on the next tokens of its sequences, given a cache of the earlier ones.
 
-This package's layers take the caches as an argument. For those of `p2pnet.compute.layers`, the
-incremental forward passes are here.
+A `Layer` gets the caches with its backend. For torch's own modules, the incremental forward passes
+are here.
 """
 
 from __future__ import annotations
@@ -10,14 +10,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.compute.backends.plain import PlainBackend
 from p2pnet.compute.components import InferenceComponent
-from p2pnet.compute.layers.attention import MultiheadAttention, ScaledDotProductAttention
-from p2pnet.compute.layers.kv_cache import KVCache, KVCacheBatch
-from p2pnet.compute.layers.lora import adapted
-from p2pnet.compute.layers.rotary_attention import positions
+from p2pnet.compute.layers.attention import ScaledDotProductAttention
+from p2pnet.compute.operations.kv_cache import KVCache, KVCacheBatch
 
 
 def new_cache(component: InferenceComponent) -> KVCache | None:
@@ -35,27 +33,9 @@ def infer_cached(
     return component.infer(inputs, forward=forward, position=caches.tokens)
 
 
-def _pass_caches(module: nn.Module, caches: KVCacheBatch, *inputs: Tensor) -> Tensor:
-    output: Tensor = module(*inputs, caches=caches)
+def _with_backend(module: nn.Module, caches: KVCacheBatch, *inputs: Tensor) -> Tensor:
+    output: Tensor = module(*inputs, backend=PlainBackend(caches))
     return output
-
-
-def _add_positions(module: nn.Embedding, caches: KVCacheBatch, x: Tensor) -> Tensor:
-    indices = positions(caches.begin, x.shape[1]).to(x.device)
-    caches.advance(x.shape[1])
-    return x + nn.Embedding.forward(module, indices)
-
-
-def _multihead_attention(
-    module: MultiheadAttention, caches: KVCacheBatch, x: Tensor, adapter: Tensor | None = None
-) -> Tensor:
-    into, out = module.lora_pairs(adapter)
-    heads = (*x.shape[:2], module.num_heads, module.head_dim)
-    project = partial(F.linear, weight=module.in_proj_weight, bias=module.in_proj_bias)
-    qkv = adapted(project, x, into).chunk(3, dim=-1)
-    query, key, value = (part.view(heads).transpose(1, 2) for part in qkv)
-    output = caches.attend(query, key, value).transpose(1, 2).reshape(x.shape)
-    return adapted(module.out_proj, output, out)
 
 
 def _dot_product_attention(
@@ -94,12 +74,12 @@ def _by_layer(row: Tensor, layers: int) -> Tensor:
     return row.view(len(row), layers, -1).transpose(0, 1).contiguous()
 
 
+_LAYERS = (
+    "PositionalEmbedding", "MultiheadAttention", "RotaryAttention", "SharedKVAttention",
+    "GatedDeltaNet", "ShortConv",
+)  # fmt: skip
 _FORWARDS: dict[str, Callable[..., Tensor]] = {
-    "PositionalEmbedding": _add_positions,
-    "MultiheadAttention": _multihead_attention,
+    **dict.fromkeys(_LAYERS, _with_backend),
     "ScaledDotProductAttention": _dot_product_attention,
     **dict.fromkeys(("LSTM", "GRU"), _recurrent),
-    **dict.fromkeys(
-        ("RotaryAttention", "SharedKVAttention", "GatedDeltaNet", "ShortConv"), _pass_caches
-    ),
 }

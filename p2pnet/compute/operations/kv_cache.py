@@ -16,7 +16,7 @@ from functools import lru_cache, partial
 import torch
 from torch import Tensor
 
-from p2pnet.compute.layers.attention import grouped_attention
+from p2pnet.compute.operations.attention import grouped_attention
 from p2pnet.graph.catalogue.sequences import BLOCK
 
 _PADDING_MAX = 256  # the most padding in stacked caches; more is slower than separate calls

@@ -1,0 +1,1 @@
+"""The float32 operations from which backends are made, in torch."""
