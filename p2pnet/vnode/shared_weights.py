@@ -28,7 +28,7 @@ class SharedWeights:
         return False
 
     def do_make(self, runner: StageRunner, vnode: str, key: bytes, state: bytes) -> int:
-        """Like `StageRunner.do_make`, unless the weights are loaded already.
+        """Like `ComponentStates.do_make`, unless the weights are loaded already.
 
         Inference may hold weights with a loss that training cannot accept. Its components then
         switch to the new ones, with which they compute the same.

@@ -25,7 +25,7 @@ from p2pnet.node.cgroups import Limits
 from p2pnet.node.hardware import choose_device
 from p2pnet.node.measure_flops import REPETITIONS, best_gflops
 from p2pnet.node.node_config import NodeConfig
-from p2pnet.vnode.training import stage_runner
+from p2pnet.vnode.training import component_states
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -184,7 +184,7 @@ def test_gpus_of_apple_and_amd_are_found(tmp_path: Path, monkeypatch: pytest.Mon
 async def test_components_are_created_on_the_chosen_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, made = stage_runner.make_component, []
+    real, made = component_states.make_component, []
 
     def make_component(graph: CompiledGraph, vnode: str, device: str = "cpu", **more: Any) -> Any:
         made.append((vnode, device))
@@ -194,7 +194,7 @@ async def test_components_are_created_on_the_chosen_device(
         def __init__(self) -> None:
             super().__init__(1, device="cuda:7")
 
-    monkeypatch.setattr(stage_runner, "make_component", make_component)
+    monkeypatch.setattr(component_states, "make_component", make_component)
     monkeypatch.setattr(memory_swarm, "InlineCompute", OnAGpu)
 
     async with MemorySwarm(tmp_path, "a") as swarm:

@@ -1,4 +1,4 @@
-"""Runs the components of a network on this host, stage by stage, on numpy arrays.
+"""Trains the components of a network on this host, stage by stage, on numpy arrays.
 
 The `do_...` methods run in compute workers, the only threads that import torch. Results do not
 depend on which VNodes share a stage, to the bit: each has its own forward and backward pass, and
@@ -20,36 +20,27 @@ import numpy as np
 from p2pnet.base.units import CPU
 from p2pnet.compute.parallel import in_parallel, tiling
 from p2pnet.compute.preemption import preemption_point
-from p2pnet.compute.quantization import plain
 from p2pnet.compute.state import (
     PARAM,
     HeldGradients,
-    encode_state,
     flat,
     on_host,
     to_array,
     to_tensor,
-    view_state,
-    without_optimizer,
 )
 from p2pnet.compute.token_weights import TokenWeights
-from p2pnet.compute.weights.disk_state import DiskState
 from p2pnet.errors import CancelledByUs, LocalError, MalformedError, UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_fillers
 from p2pnet.graph.packed import training_graph
-from p2pnet.graph.settings import TRAIN
 from p2pnet.graph.stages import stages_of, whole_stage
-from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.evaluator import as_received
-from p2pnet.vnode.inference.runner import InferenceRunner
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
 from p2pnet.vnode.training.all_reduce import rounded
-from p2pnet.vnode.training.component_factory import make_component
-from p2pnet.vnode.training.recomputation import Recomputation
+from p2pnet.vnode.training.component_states import ComponentStates
 from p2pnet.vnode.training.runner_options import RunnerOptions
 from p2pnet.vnode.training.step_checks import (
     check_finite,
@@ -70,32 +61,28 @@ NO_GRADIENTS: Array = np.empty(0, np.float32)  # stands in for the gradients of 
 _NO_LABELS = Metrics(0.0, 0, 1)  # of a micro-batch whose labels are all ignored
 
 
-class StageRunner(InferenceRunner):
-    """Runs one network's VNodes on this host, in one term. Used by the compute workers.
+class StageRunner(ComponentStates):
+    """Trains one network's VNodes on this host, in one term. Used by the compute workers.
 
     `do_forward` and `do_backward` of different micro-batches may run at once, unless it
     `needs_order`: gradients are added in micro-batch order, whichever pass ends first.
 
-    It starts empty; `do_make` creates components. Its `stages` are those of `training_graph`.
+    Its `stages` are those of `training_graph`.
     """
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
         super().__init__(graph, vnodes, device)
-        self._mode = mode_of(graph)
         if (trained := training_graph(graph)) is not graph:
             self._made, self.stages = StagePlanner(trained), stages_of(trained, self.vnodes)
             self._runs = tuple(map(self._made.of_stage, self.stages))
-        self._base_step = 0  # the step of the initial states
         self.options = RunnerOptions()
         self.shared: Mapping[str, Collection[int]] = {}  # by VNode: its shards in the all-reduce
         self.repeats = 0  # see `ReplicaAssignment`
         self.terms = NO_TERMS  # the learning rate and schedule
         self.token_weights: Sequence[TokenWeights] = ()  # by pack, if an objective is trained
         self.stopped = False  # the term has ended: a pass in progress gives up
-        self.recomputation = Recomputation(graph)
         self._summing = {vnode: threading.Lock() for vnode in self.vnodes}  # guards held gradients
         self._again = 0  # the last step that was recomputed
-        self._partly_applied = False  # a step failed after it was applied to some VNodes
         self._held: dict[int, dict[str, HeldGradients]] = {}
         self._micro_batches: dict[int, int] = {}  # by step, in a packed network
         self._weights: dict[tuple[int, int, int], float] = {}  # of micro-batches in progress
@@ -128,11 +115,6 @@ class StageRunner(InferenceRunner):
         other._components, other._again = {vnode: self._components[vnode]}, step
         return other
 
-    def share(self, vnode: str, other: StageRunner) -> None:
-        """Shares another runner's frozen component."""
-        self._components[vnode] = other._components[vnode]
-        self.recomputation.streams = other.recomputation.streams
-
     def merge_stages(self) -> None:
         """Makes the whole network, which must be here, one stage."""
         if len(self.stages) > 1:
@@ -151,73 +133,11 @@ class StageRunner(InferenceRunner):
                 self.stages = (*self.stages, stage)
         return tuple(self.stages.index(stage) for stage in found)
 
-    # Components and their states
-
-    def do_make(self, vnode: str, state: bytes | None) -> int:
-        """Creates a component from a state, or else from the seed. Returns the state's step.
-
-        The step of a frozen VNode is always 0.
-
-        Raises:
-            MalformedError: the state is invalid, or belongs to another component.
-            SpecError, ResourceError: the component cannot be created.
-        """
-        frozen = self.graph.is_frozen(vnode)
-        empty = frozen and state is not None
-        made = make_component(self.graph, vnode, self.device, empty=empty, kernels=self.kernels)
-        step = 0
-        if state is not None:
-            tensors, step = view_state(state)
-            if frozen and not self._mode.keeps_quantized:
-                tensors = plain(tensors)
-            is_served_only = self.graph.rounds > 0  # its optimizer state is the outer step's
-            if is_served_only:
-                tensors = without_optimizer(tensors)
-            made.load(tensors, step, may_rest=is_served_only or self.graph.experts == TRAIN)
-        self._add(vnode, made)
-        if not frozen:
-            self.step = self._base_step = step
-        return step
-
     def do_load_weights(self, states: Mapping[str, bytes], step: int) -> None:
         """Drops the held gradients, and loads other trained weights. Raises MalformedError."""
         self._held.clear()
         self._micro_batches.clear()
-        for vnode, component in self._components.items():
-            if component.params:
-                component.load(without_optimizer(view_state(states[vnode])[0]), 0)
-        self.step = step
-
-    def do_make_like(self, vnode: str, other: Component) -> None:
-        """Creates a frozen component that has the same weights as another, not a copy."""
-        made = make_component(self.graph, vnode, self.device, empty=True, kernels=self.kernels)
-        made.adopt(other)
-        self._add(vnode, made)
-
-    def do_make_streamed(self, vnode: str, state: DiskState) -> None:
-        """Creates a frozen component that reads its weights from the disk in each pass."""
-        made = make_component(self.graph, vnode, self.device, empty=True, kernels=self.kernels)
-        made.load_frozen(state, exact=True)
-        self._add(vnode, made)
-        self.recomputation.streams = True
-
-    def do_save(self, step: int, vnodes: Collection[str] | None = None) -> dict[str, bytes]:
-        """Returns the states after `step` as safetensors, for `vnodes` or all local VNodes.
-
-        Raises:
-            LocalError: they are at another step.
-        """
-        if self._partly_applied:
-            raise LocalError(f"step {self.step + 1} was applied only in part here")
-        if step != self.step:
-            raise LocalError(f"{self.graph.name} is at step {self.step} here, not {step}")
-        return {
-            vnode: encode_state(
-                component.state(copy=False), 0 if self.graph.is_frozen(vnode) else step
-            )
-            for vnode, component in sorted(self._components.items())
-            if vnodes is None or vnode in vnodes
-        }
+        super().do_load_weights(states, step)
 
     # Steps
 
