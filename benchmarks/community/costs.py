@@ -31,7 +31,7 @@ from p2pnet.language.checkpoints.random_weights import RandomWeights
 from p2pnet.language.import_export import network_of
 from p2pnet.language.models.families import design
 from p2pnet.language.models.pretraining import pretraining_files, pretraining_optimizer
-from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm import outer_step, update_comparison
 from p2pnet.rounds.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.rounds.algorithm.outer_step import OuterStep
 from p2pnet.sim.community.members import FINGERPRINT
@@ -48,7 +48,7 @@ CALL_S = 0.003  # at each end of a gRPC call, with its handler, in a node with c
 _PER_PARAMETER = {
     "encode_pseudo_gradient": outer_step,
     "check_update": outer_step,
-    "is_near": outer_step,
+    "is_near": update_comparison,
     "apply_delta": outer_step,
     "inspect": OuterStep,
 }
@@ -122,7 +122,7 @@ def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:
         encode = outer_step.encode_pseudo_gradient
         update = timed(encode.__name__, encode, inner, before, after, 0)
         timed("check_update", outer_step.check_update, graph, before, update)
-        timed("is_near", outer_step.is_near, graph, before, update, update)
+        timed("is_near", update_comparison.is_near, graph, before, update, update)
         optimizer = OuterOptimizer(graph, 0, 1)
         outer = OuterStep(optimizer, before)
         timed("inspect", outer.inspect, "", 1, io.BytesIO(update))

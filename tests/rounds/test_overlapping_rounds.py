@@ -33,7 +33,7 @@ from p2pnet.compute.state import decode_state, encode_state
 from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.log.jobs import FAILED
-from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm import update_comparison
 from p2pnet.rounds.algorithm.assignments import assignment_of, first, samples_of
 from p2pnet.rounds.community.orchestrator import roster, verification_task
 from p2pnet.rounds.community.orchestrator.aggregation import DISCARDED
@@ -201,7 +201,7 @@ async def test_rounds_go_on_during_validation_which_sees_only_commits(tmp_path: 
         assert "d" not in order(swarm)
 
 
-def doubled(states: dict[str, bytes]) -> dict[str, bytes]:
+def doubled(states: dict[str, bytes], in_float16: bool = False) -> dict[str, bytes]:
     tensors = {vnode: decode_state(state)[0] for vnode, state in states.items()}
     return {v: encode_state({n: 2 * a for n, a in each.items()}, 0) for v, each in tensors.items()}
 
@@ -212,7 +212,7 @@ async def test_an_unstable_job_blames_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_unstable: bool
 ) -> None:
     if is_unstable:  # any change of the weights leads elsewhere
-        monkeypatch.setattr(outer_step, "perturbed", doubled)
+        monkeypatch.setattr(update_comparison, "perturbed", doubled)
     async with community(tmp_path) as swarm:
         x = swarm["x"]
         cheat(x, "with-standing")  # stands for a machine whose rounding diverges

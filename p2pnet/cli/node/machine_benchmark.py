@@ -39,6 +39,7 @@ from p2pnet.platforms import system
 from p2pnet.rounds.algorithm import outer_step
 from p2pnet.rounds.algorithm.assignments import Assignment
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
+from p2pnet.rounds.algorithm.update_comparison import COMMUNITY_DISTANCE_MAX
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -99,7 +100,7 @@ def benchmark() -> list[Finding]:
 
 
 async def _findings(device: Device) -> AsyncIterator[Finding]:
-    cores, limit = hardware.offered_cores(None), outer_step.COMMUNITY_DISTANCE_MAX
+    cores, limit = hardware.offered_cores(None), COMMUNITY_DISTANCE_MAX
     with closing(ComputePool(device=device.name, cpus=cores)) as compute:
         if device.name == CPU:
             digest = await compute.run(kernels_digest)

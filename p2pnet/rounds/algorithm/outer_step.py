@@ -23,11 +23,9 @@ from typing import IO
 import numpy as np
 
 from p2pnet.compute.state import (
-    PARAM,
     Expected,
     StateFile,
     check_state,
-    decode_state,
     encode_state,
     view_state,
     without_optimizer,
@@ -45,16 +43,6 @@ from p2pnet.rounds.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.vnode.training.all_reduce import rounding_noise
 
 GRAIN = 18  # int8 step size: a block has 17 distinct values, under 4 bits each when compressed
-# The largest relative distance between two pseudo-gradients of the same samples. Measured after 30
-# and 300 steps of a transformer and an MLP: 0.0004 with other threads or instructions, 0.02 where
-# float32 is multiplied in bfloat16, and at least 0.36 with other samples. After quantization these
-# are 0.01, 0.1 and 0.38.
-DISTANCE_MAX = 0.15
-# Strangers may use all of it for manipulation, so it is only twice the largest distance that
-# `benchmarks.cpu_tolerance` has found.
-COMMUNITY_DISTANCE_MAX = 0.05
-# From `perturbed` weights, which is less than a CPU changes.
-STABLE_DISTANCE_MAX = COMMUNITY_DISTANCE_MAX / 2
 MUON_BETA1_MIN = 0.8  # with less, Muon orthogonalizes mostly noise
 _FLOAT32 = np.dtype("<f4")
 
@@ -308,38 +296,11 @@ def parameter_changes(graph: CompiledGraph, states: States, data: bytes) -> Iter
     yield from _decoded(like, _open_update(like, data))
 
 
-def is_near(
-    graph: CompiledGraph,
-    states: States,
-    mine: bytes,
-    theirs: bytes,
-    tolerance: float = DISTANCE_MAX,
-) -> bool:
-    """Whether two pseudo-gradients of the same samples could differ by rounding alone."""
-    from p2pnet.verification.comparison import is_within  # torch
-
+def new_buffers(graph: CompiledGraph, states: States, data: bytes) -> list[Array]:
+    """The buffers in a pseudo-gradient, likewise. Raises MalformedError."""
     like = _all_weights(graph, states)
-    try:
-        updates = _open_update(like, mine), _open_update(like, theirs)
-    except MalformedError:
-        return False
-    ours, others = (list(_decoded(like, update)) for update in updates)
-    if not is_within(ours, others, tolerance):
-        return False
-    ours, others = ([update[key] for key in like if not is_parameter(key)] for update in updates)
-    return is_within(ours, others, tolerance)
-
-
-def perturbed(states: States) -> dict[str, bytes]:
-    """Flips the last bit of all parameters, which stands for a machine that rounds differently."""
-    found = {}
-    for vnode, state in states.items():
-        tensors, step = decode_state(state)
-        for name, array in tensors.items():
-            if name.startswith(PARAM) and array.dtype == _FLOAT32:
-                tensors[name] = np.asarray(array.view("<u4") ^ np.uint32(1)).view(_FLOAT32)
-        found[vnode] = encode_state(tensors, step)
-    return found
+    update = _open_update(like, data)
+    return [update[key] for key in like if not is_parameter(key)]
 
 
 def weights_in(vnode: str, state: bytes) -> dict[str, Array]:

@@ -2,7 +2,7 @@
 
 A peer's update (its pseudo-gradient) is determined by the commit, the data and its peer id. A
 verifier with the same rounding gets the same bits; others get a close result
-(`algorithm.outer_step`). In both cases the verifier signs the author's digest. Whether
+(`algorithm.update_comparison`). In both cases the verifier signs the author's digest. Whether
 an update is recomputed is drawn only after its author has signed it. Recomputing takes as long as a
 round, so the update is used in the meantime, unless its author has no verified results yet.
 

@@ -14,7 +14,7 @@ from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY
 from p2pnet.rounds import rounds
-from p2pnet.rounds.algorithm import assignments, outer_step
+from p2pnet.rounds.algorithm import assignments, update_comparison
 from p2pnet.rounds.algorithm.assignments import Assignment
 from p2pnet.rounds.algorithm.inner_loop import Progress
 from p2pnet.rounds.host.round_trainer import RoundTrainer, refusal_of
@@ -251,7 +251,7 @@ class OpenSwarmWorker:
         report.trainer, report.update.digest = peer, keys.sha256(update)
         if report.fingerprint != stated.fingerprint:
             theirs = await self._updates.read(self._local, point, peer, stated)
-            near, start = outer_step.is_near, point.start
+            near, start = update_comparison.is_near, point.start
             if await asyncio.to_thread(near, start.graph, start.states, update, theirs):
                 report.update.digest = stated.update.digest
         self._repeated = trainer.sign(report)

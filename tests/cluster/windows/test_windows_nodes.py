@@ -19,7 +19,7 @@ from swarm import Figure, Swarm, until
 
 from p2pnet.demo.invented_facts import write_conversations
 from p2pnet.demo.virtual_internet import Internet, missing_requirement
-from p2pnet.rounds.algorithm.outer_step import COMMUNITY_DISTANCE_MAX
+from p2pnet.rounds.algorithm.update_comparison import COMMUNITY_DISTANCE_MAX
 
 pytestmark = [
     pytest.mark.release,

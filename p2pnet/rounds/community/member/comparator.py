@@ -11,7 +11,7 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, RemoteError, ResourceError
 from p2pnet.hops.refusals import clip
-from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm import outer_step, update_comparison
 from p2pnet.rounds.community.member.sketches import sketch_of
 from p2pnet.rounds.host.starting_point import StartingPoint
 from p2pnet.storage.blob_service import BlobService
@@ -105,8 +105,9 @@ class UpdateComparator:
             if reference is None:
                 return pnode_pb2.Inspected(held=True)
             ours = await self._read(reference, point)
+            tolerance = update_comparison.COMMUNITY_DISTANCE_MAX
             is_near = await asyncio.to_thread(
-                outer_step.is_near, graph, states, ours, theirs, outer_step.COMMUNITY_DISTANCE_MAX
+                update_comparison.is_near, graph, states, ours, theirs, tolerance
             )
         return pnode_pb2.Inspected(held=True, near=is_near)
 

@@ -20,7 +20,7 @@ from p2pnet.errors import RefusedError, RemoteError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, clip
 from p2pnet.rounds import rounds
-from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm import outer_step, update_comparison
 from p2pnet.rounds.algorithm.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.rounds.algorithm.inner_loop import Progress
 from p2pnet.rounds.community.member.aggregator import Aggregator
@@ -349,7 +349,7 @@ class CommunityWorker:
         task, point = request.replay, await self._load(request.replay.start_digest)
         tests_stability, start = request.HasField("stability_test"), point.start
         if tests_stability:
-            states = await asyncio.to_thread(outer_step.perturbed, start.states)
+            states = await asyncio.to_thread(update_comparison.perturbed, start.states)
             point = replace(point, start=replace(start, states=states, unperturbed=start.states))
         progress = self._replay_progress = Progress(steps_max=task.steps)
         update, report = await self._trainer.train(
@@ -362,12 +362,12 @@ class CommunityWorker:
             )
             first = await self._blobs.fetch(ref, net.network_id, "", net.guard)
             is_stable = await asyncio.to_thread(
-                outer_step.is_near,
+                update_comparison.is_near,
                 start.graph,
                 start.states,
                 first,
                 update,
-                outer_step.STABLE_DISTANCE_MAX,
+                update_comparison.STABLE_DISTANCE_MAX,
             )
             return RoundReply(repeated=request.stability_test, unstable=not is_stable)
         report.trainer, stored = task.trainer, self._updates_for(point.digest)
