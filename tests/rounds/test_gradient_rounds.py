@@ -135,7 +135,7 @@ async def test_an_only_trainer_hardly_rounds_its_gradient(
     graph = ONE_STEP
     trainer, data = LocalTrainer(replace(PLAIN, clip_norm=0.0), {}, 0), batch(5)
     start = RoundStart(graph, 0, trainer.states())
-    assigned = replace(Assignment.of((range(5),), 1, 1), is_gradient=True, is_alone=is_alone)
+    assigned = replace(Assignment.of((range(5),), 1, 1), is_gradient=True, has_8_bits=is_alone)
     update, _ = await InnerLoop(InlineCompute()).train(start, "a", data, assigned)
     found = np.concatenate([*parameter_changes(graph, start.states, update)])
     list(trainer.passes(pack(PLAIN, *data), applies=False))

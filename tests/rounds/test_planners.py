@@ -45,7 +45,7 @@ def test_each_peer_adds_a_batch_to_a_step_of_a_long_job(number: int) -> None:
 @pytest.mark.parametrize(("number", "is_alone"), [(1, True), (2, False)])
 def test_an_only_trainer_is_told_so(number: int, is_alone: bool) -> None:
     plan = begin(ledger(1000), AFTER, peers(number))
-    assert [each.is_alone for each in plan.values()] == [is_alone] * number
+    assert [each.has_8_bits for each in plan.values()] == [is_alone] * number
     assert Assignment.from_proto(plan["p0"].to_proto()) == plan["p0"]
 
 

@@ -75,8 +75,8 @@ class Assignment:
         span: in a packed network, the job's steps that the whole round is expected to train.
         peers: in a packed network, how many train in the round, as far as that raises the rate.
         is_gradient: it has one step, and its update is that step's gradient.
-        is_alone: no other peer trains in the round. No averaging would cancel the rounding errors
-            of its update, so that has 8 bits instead of 4.
+        has_8_bits: its update has 8 bits instead of 4. Either no other peer trains in the round,
+            so that no averaging cancels rounding errors, or the round mixes precisions.
         length: the mean length of its samples, relative to the job's. It is not sent.
     """
 
@@ -86,7 +86,7 @@ class Assignment:
     span: int = 0
     peers: int = 1
     is_gradient: bool = False
-    is_alone: bool = False
+    has_8_bits: bool = False
     length: float = field(default=1.0, compare=False)
 
     @classmethod
@@ -111,7 +111,7 @@ class Assignment:
         if not is_valid:
             raise MalformedError("an assignment has invalid steps or samples")
         parsed = cls.of(positions, given.steps, given.span, given.peers)
-        return replace(parsed, is_gradient=given.is_gradient, is_alone=given.is_alone)
+        return replace(parsed, is_gradient=given.is_gradient, has_8_bits=given.has_8_bits)
 
     def to_proto(self) -> pnode_pb2.Assignment | None:
         """The wire format; None unless the network is packed."""
@@ -124,7 +124,7 @@ class Assignment:
             span=self.span,
             peers=self.peers,
             is_gradient=self.is_gradient,
-            is_alone=self.is_alone,
+            has_8_bits=self.has_8_bits,
         )
 
     def samples_in(self, steps: int) -> int:

@@ -260,7 +260,7 @@ class InnerLoop:
             encode = partial(outer_step.encode_pseudo_gradient, graph, start.states, after)
         if start.graph.has_gradient_rounds and not trainer.runner.draws:  # seeds would differ
             self._idle = trainer, fixed if objective and objective.reference else None
-        grain = 1 if assignment.is_alone else outer_step.GRAIN
+        grain = 1 if assignment.has_8_bits else outer_step.GRAIN
         try:
             update = await asyncio.to_thread(encode, start.step, grain)
         except UsageError:

@@ -120,6 +120,7 @@ def _with_machines(given: Conditions, community: CommunityView, able: Candidates
         trainers=trainer_slots.average_trainers(len(able.trusted), len(volunteers), replays),
         lead=speed_estimates.trusted_lead(able.machines),
         gflops=statistics.median(each.gflops for each in able.machines.values()),
+        mixes_precisions=community.mixes_precisions and bool(volunteers),
     )
 
 
@@ -131,6 +132,7 @@ def _plan_alone(job: JobView, community: CommunityView, able: Candidates, truste
 
     Those that are not ready yet may change that, so they fetch the weights as soon as they can.
     """
+    job = replace(job, conditions=replace(job.conditions, mixes_precisions=False))
     alone = able.only([trusted], others=Idle.ONE_TRAINER)
     coming = sum(why in (Idle.NOT_READY, Idle.NEWCOMER) for why in able.idle.values())
     may_grow = coming and job.conditions.trainers <= 1 and len(able.machines) + coming > 2

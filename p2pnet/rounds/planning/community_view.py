@@ -75,6 +75,7 @@ class CommunityView:
         verifiers: how many machines replay an update that is verified.
         overlaps: the next round may start before this one is verified.
         is_unstable: rounding alone changes the job's updates beyond a replay's tolerance.
+        mixes_precisions: the ready machines do; see `algorithm.precision`.
         last_round_s: the estimated length of the last round; infinite before the first.
         prefetching: the peers that have been fetching every round's weights.
     """
@@ -85,6 +86,7 @@ class CommunityView:
     verifiers: int = 1
     overlaps: bool = True
     is_unstable: bool = False
+    mixes_precisions: bool = False
     last_round_s: float = math.inf
     prefetching: tuple[str, ...] = ()
 

@@ -59,9 +59,12 @@ def assign(job: JobView, speeds: Speeds, backlogs: Mapping[str, float]) -> Assig
         found = started or _assign_gradients(job, speeds, backlogs)
     else:
         found = _assign_inner_loops(job, speeds, backlogs, started)
-    if len(found) == 1 and not started:
-        return {peer: replace(own, is_alone=True) for peer, own in found.items()}
-    return found
+    if len(found) > 1 and not job.conditions.mixes_precisions:
+        return found
+    return {
+        peer: own if peer in started else replace(own, has_8_bits=True)
+        for peer, own in found.items()
+    }
 
 
 def _assign_batch_shares(job: JobView, speeds: Speeds) -> Assignments:

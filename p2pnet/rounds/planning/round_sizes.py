@@ -27,6 +27,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     packed_work,
 )
 from p2pnet.rounds.algorithm.assignments import RANGES_MAX, TRAINERS_MAX
+from p2pnet.rounds.algorithm.precision import FLOAT16_STEPS_MIN, MIXED_STEPS_MAX
 from p2pnet.rounds.planning.step_cost import StepCost
 
 SEQUENTIAL_STEPS_MIN = 1000  # batches grow with the peers only while a job keeps this many steps
@@ -83,6 +84,7 @@ class Conditions:
         trainer_up_bytes_per_s, trainer_down_bytes_per_s: with an aggregator, of the other peers.
         lead: how many times as fast as the average trainer a single one would be.
         gflops: what the median machine advertises.
+        mixes_precisions: the machines that verify each other do; see `algorithm.precision`.
     """
 
     machines: int = 1
@@ -99,6 +101,7 @@ class Conditions:
     lead: float = 1.0
     gflops: float = 0.0
     step_cost: StepCost | None = None
+    mixes_precisions: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,11 +339,12 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
         # The interval that balances overhead against waste (Young, 1974).
         horizon_s = _horizon_s(work, in_step, step_s)
         wanted = math.sqrt(overhead_s * horizon_s) / step_s if given.speed else 0.0
-        most = min(INNER_STEPS_MAX, work.samples / in_step / ROUNDS_MIN)
+        steps_max = MIXED_STEPS_MAX if given.mixes_precisions else INNER_STEPS_MAX
+        most = min(steps_max, work.samples / in_step / ROUNDS_MIN)
         least = min(INNER_STEPS_MIN, round(ROUND_S_MAX / step_s))
         # A round advances the job by a step, so it must train a batch.
         steps = max(round(min(wanted, most)), least, math.ceil(work.batch_size / in_step))
-        if given.trainers <= 1 and given.overhead_s:
+        if given.trainers <= 1 and given.overhead_s and not given.mixes_precisions:
             steps = max(steps, round(_steps_alone(work.samples / in_step, step_s, overhead_s)))
     train_s = steps * step_s
     seconds = work.samples / in_step * step_s
@@ -353,6 +357,8 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
         if not work.steps:
             worthwhile = 2 * overhead_s / (replay_chance * step_s)
             last_steps = max(worthwhile, math.ceil(steps / 2**HALVINGS_MAX))
+            if given.mixes_precisions:  # a card would compute shorter loops slowly, in float32
+                last_steps = max(last_steps, 2 * FLOAT16_STEPS_MIN)
             seconds += overhead_s * max(0.0, math.log2(steps / last_steps))
         seconds += replay_chance * min(seconds, min(steps, last_steps) * step_s)
     # Taking turns idles half of the machines in the first round and in the last, and no replay
@@ -415,7 +421,8 @@ def _overhead(work: Workload, given: Conditions, trainers: float) -> tuple[float
 
 def _transfer_s(work: Workload, given: Conditions, trainers: float) -> float:
     up, down = given.up_bytes_per_s or UP_BYTES_PER_S, given.down_bytes_per_s or DOWN_BYTES_PER_S
-    update, others = UPDATE_BYTES * work.values, max(0.0, trainers - 1)
+    update = (2 if given.mixes_precisions else 1) * UPDATE_BYTES * work.values
+    others = max(0.0, trainers - 1)
     if not given.has_aggregator:
         return update * others / min(up, down)
     updates_s = max(update / (given.trainer_up_bytes_per_s or up), update * others / down)
