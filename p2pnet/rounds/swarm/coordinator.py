@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
@@ -25,6 +26,7 @@ from p2pnet.rounds.algorithm.assignments import (
     assignment_in,
     samples_of,
 )
+from p2pnet.rounds.algorithm.precision import Rounding, mixes_precisions
 from p2pnet.rounds.orchestrator import job_timeline
 from p2pnet.rounds.orchestrator.participants import Participant, Participants
 from p2pnet.rounds.orchestrator.round_commits import with_holders
@@ -237,7 +239,8 @@ class DilocoTraining(RoundStrategy):
             self._ledger = self._new_ledger()
         links = [network.hosts.members.get(peer) for peer in speeds]
         self._after = network.committed_step
-        plan = plan_round(self._ledger.view(self._after, self._times.conditions(links)), speeds)
+        conditions = replace(self._times.conditions(links), mixes_precisions=self._mixes_precisions)
+        plan = plan_round(self._ledger.view(self._after, conditions), speeds)
         self._ledger.begin(plan)
         shares = {peer: each.samples for peer, each in plan.assignments.items()}
         assert network.history.commit is not None
@@ -257,6 +260,12 @@ class DilocoTraining(RoundStrategy):
         for peer in self._round.peers:
             self._workers.by_peer[peer].states, self._workers.by_peer[peer].at = None, now
         self._begun(plan)
+
+    @property
+    def _mixes_precisions(self) -> bool:
+        """Whether peers verify each other that do so; see `algorithm.precision`."""
+        fingerprints = filter(None, self._workers.verifiers().values())
+        return self._verifier is not None and mixes_precisions(map(Rounding, fingerprints))
 
     def _is_anybody_coming(self) -> bool:
         is_unknown = len(self._workers.by_peer) < len(self._network.hosts.alive)

@@ -349,7 +349,9 @@ class CommunityWorker:
         task, point = request.replay, await self._load(request.replay.start_digest)
         tests_stability, start = request.HasField("stability_test"), point.start
         if tests_stability:
-            states = await asyncio.to_thread(update_comparison.perturbed, start.states)
+            states = await asyncio.to_thread(
+                update_comparison.perturbed, start.states, request.perturbs_float16
+            )
             point = replace(point, start=replace(start, states=states, unperturbed=start.states))
         progress = self._replay_progress = Progress(steps_max=task.steps)
         update, report = await self._trainer.train(

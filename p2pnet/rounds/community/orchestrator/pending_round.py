@@ -21,6 +21,7 @@ import statistics
 from dataclasses import replace
 from enum import Enum, auto
 
+from p2pnet.errors import MalformedError
 from p2pnet.graph.settings import SOME
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import clip
@@ -97,6 +98,7 @@ class PendingRound:
             peer: each.samples_in(each.steps) * each.length
             for peer, each in self.assignments.items()
         }
+        self._declared = {peer: roster.rounding(peer) for peer in self.assignments}
         self.clock, self.trainers = self._start_clock(slack_s)
         self.new_step = 0
         self.result: RoundStart | None = None
@@ -246,8 +248,14 @@ class PendingRound:
     def reported(self, peer: str, signed: common_pb2.Signed, report: UpdateReport) -> float:
         """Takes a trainer's update, and returns how long it took. Raises MalformedError."""
         update = result_of(signed, report, peer, self._roster.trust.group_of(peer))
-        update = replace(update, length=self.assignments[peer].length)
+        is_mixed = self.ledger.plan.job.conditions.mixes_precisions
+        update = replace(update, length=self.assignments[peer].length, is_mixed=is_mixed)
         self._verification.check_build(update)
+        self._roster.states(peer, update.rounding)
+        is_trusted = peer in self._roster.trust.exempt
+        if not (is_trusted or update.is_reproducible_with(self._declared[peer])):
+            # No referee would replay it, so a cheater could try a false update without a penalty.
+            raise MalformedError("its update has another precision than it had declared")
         self._updates[peer] = update
         self.trainers.finished(peer, samples_of(report), report.steps, self._network.now)
         self._last_report_at = self._network.now

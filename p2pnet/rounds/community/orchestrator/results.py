@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from p2pnet.errors import MalformedError
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.rounds.algorithm.assignments import assignment_of, samples_of
+from p2pnet.rounds.algorithm.precision import Rounding, allows_float16, mixes_precisions
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 STATEMENT_BYTES_MAX = 16 << 10
@@ -27,6 +28,8 @@ class Result:
         fingerprint: identifies the floating-point rounding of the peer's machine.
         rollouts: its serialized `RolloutTotals`, which are the same on every machine.
         length: see `Assignment`.
+        allows_float16: see `algorithm.precision`.
+        is_mixed: it is an update, whose round was planned for machines that mix precisions.
     """
 
     peer: str
@@ -41,6 +44,8 @@ class Result:
     samples: int = 0
     rollouts: bytes = b""
     length: float = 1.0
+    allows_float16: bool = False
+    is_mixed: bool = False
 
     @property
     def load(self) -> float:
@@ -51,6 +56,11 @@ class Result:
     def report(self) -> pnode_pb2.UpdateReport:
         """The statement that the peer has signed."""
         return pnode_pb2.UpdateReport.FromString(self.signed.payload)
+
+    @property
+    def rounding(self) -> Rounding:
+        """As the peer states it."""
+        return Rounding(self.fingerprint, self.software)
 
     def inputs(self) -> pnode_pb2.UpdateReport:
         """What a verifier is told. Without the results, only an accomplice can skip the work."""
@@ -75,7 +85,13 @@ class Result:
 
     def is_computed_like(self, other: Result) -> bool:
         """Whether neither rounding nor other software could explain a difference between them."""
-        return self.fingerprint == other.fingerprint and self.software == other.software
+        return self.rounding == other.rounding
+
+    def is_reproducible_with(self, rounding: Rounding) -> bool:
+        """False for a precision that an update's bits and steps were not planned for."""
+        if self.is_mixed or not self.allows_float16:
+            return True
+        return not mixes_precisions((self.rounding, rounding))
 
 
 def result_of(
@@ -103,4 +119,5 @@ def result_of(
         software=report.software,
         samples=samples_of(report),
         rollouts=report.rollouts.SerializeToString(deterministic=True),
+        allows_float16=allows_float16(assignment_of(report), report.steps),
     )

@@ -8,6 +8,7 @@ from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.access import ANYONE
+from p2pnet.rounds.algorithm.precision import Rounding, mixes_precisions
 from p2pnet.rounds.community.orchestrator.assumed_speeds import AssumedSpeeds
 from p2pnet.rounds.community.orchestrator.backoff import Backoff, Backoffs
 from p2pnet.rounds.community.orchestrator.compatibility import Compatibility
@@ -49,6 +50,7 @@ class Roster(Participants):
         self.claimed_speeds: dict[str, float] = {}
         self.step_costs: dict[str, StepCost | None] = {}
         self.fast: Container[str] = ()
+        self._undeclared: dict[str, Rounding] = {}  # by peer; see `states`
         self._backoffs = Backoffs()
         self._excused_until = -1  # the last round in which missing work is not held against anybody
         self._ready_at: dict[str, float] = {}  # when each peer joined, or was last ready
@@ -62,6 +64,7 @@ class Roster(Participants):
         assert self.trial_speeds.keys() <= live
         assert self.claimed_speeds.keys() <= live
         assert self.step_costs.keys() <= live
+        assert self._undeclared.keys() <= live
         assert self.builds.declared.keys() <= live
         self.trust.check()
         self.builds.check()
@@ -103,6 +106,11 @@ class Roster(Participants):
         if peer in self.trust.referees:
             self._follow_builds()
 
+    def states(self, peer: str, rounding: Rounding) -> None:
+        """Records the rounding of a result. A card's differs when its memory splits a batch."""
+        if peer in self.by_peer and rounding != self.rounding(peer):
+            self._undeclared[peer] = rounding
+
     def _candidates(self) -> Iterable[str]:
         hosts, admits_volunteers = self._network.hosts, self.admits_volunteers
         for peer in hosts.alive:
@@ -126,6 +134,7 @@ class Roster(Participants):
         self.trial_speeds.pop(peer, None)
         self.claimed_speeds.pop(peer, None)
         self.step_costs.pop(peer, None)
+        self._undeclared.pop(peer, None)
         self._ready_at.pop(peer, None)
         self.builds.forget(peer)
         self.trust.forget(peer)
@@ -154,6 +163,18 @@ class Roster(Participants):
         """The peers that are ready, with the fingerprints of their rounding."""
         peers = self.by_peer if among is None else among
         return {peer: self.by_peer[peer].fingerprint for peer in peers if self.is_ready(peer)}
+
+    def rounding(self, peer: str) -> Rounding:
+        """What a live peer declares about its results."""
+        software, _ = self.builds.declared.get(peer, ("", ""))
+        return Rounding(self.by_peer[peer].fingerprint, software)
+
+    @property
+    def mixes_precisions(self) -> bool:
+        """Whether the ready peers do. Strangers count only once they have passed their trial."""
+        peers = [peer for peer in self.ready() if not self.trust.is_stranger(peer)]
+        undeclared = (self._undeclared[peer] for peer in peers if peer in self._undeclared)
+        return mixes_precisions((*map(self.rounding, peers), *undeclared))
 
     def lacks_weights(self, peer: str, digest: bytes) -> bool:
         """Whether a peer says that it is still fetching these starting weights."""

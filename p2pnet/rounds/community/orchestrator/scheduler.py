@@ -124,6 +124,7 @@ class Scheduler:
             verifiers=self._trust.verifiers_per_update,
             overlaps=self.overlaps,
             is_unstable=self._verification.penalties.is_unstable,
+            mixes_precisions=self._roster.mixes_precisions,
             last_round_s=math.inf if chain.last_begun is None else chain.last_begun.clock.round_s,
             prefetching=tuple(self.prefetching),
         )

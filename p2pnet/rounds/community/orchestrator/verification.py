@@ -62,6 +62,7 @@ class CommunityVerification:
             self._agrees,
             self._trust.invitation_of,
             self._trust.is_vouched_for,
+            self._can_reproduce,
         )
         self.penalties = Penalties(network, roster)
         self.screens = Screens()
@@ -170,7 +171,7 @@ class CommunityVerification:
     def _replay_s(self, peer: str, task: Task) -> float:
         """A peer's time for a replay, by its updates or its trial; infinite if it cannot do it."""
         roster, builds = self._roster, self._roster.builds
-        if not roster.is_ready(peer):
+        if not (roster.is_ready(peer) and self._can_reproduce(peer, task.update)):
             return math.inf
         fingerprints = roster.by_peer[peer].fingerprint, task.update.fingerprint
         may_draw_other_masks = builds.has_dropout and not may_compare(fingerprints)
@@ -180,6 +181,10 @@ class CommunityVerification:
             return math.inf
         speed = roster.assumed_speeds.get(peer, roster.trial_speeds.get(peer, math.inf))
         return task.update.load / speed
+
+    def _can_reproduce(self, peer: str, update: Result) -> bool:
+        """False for a machine of another precision that has arrived since the round was planned."""
+        return update.is_reproducible_with(self._roster.rounding(peer))
 
     def _agrees(self, referee: str, result: Result) -> bool:
         builds = self._roster.builds
@@ -237,6 +242,7 @@ class CommunityVerification:
         request.replay.CopyFrom(task.update.inputs())
         if task.stability is Stability.TESTING:
             request.stability_test.CopyFrom(task.results[peer].signed)
+            request.perturbs_float16 = task.involves_float16
         return True
 
     def replayed(
@@ -252,11 +258,18 @@ class CommunityVerification:
         elif not reply.HasField("repeated"):
             self.queue.progressed(task, peer, reply.replayed_micro_batches, self._network.now)
         elif task.stability is not Stability.TESTING:
-            result = self._open_replay(peer, request.replay, reply)
-            self.verified_samples += result.samples
-            self.queue.replayed(task, result, self._network.now)
+            self._take_replay(task, self._open_replay(peer, request.replay, reply))
         elif request.HasField("stability_test"):
             self.queue.tested(task, is_unstable=reply.unstable)
+
+    def _take_replay(self, task: Task, result: Result) -> None:
+        """One with a precision that the round was not planned for proves nothing by differing."""
+        self._roster.states(result.peer, result.rounding)
+        self.verified_samples += result.samples
+        if result.digest == task.update.digest or task.update.is_reproducible_with(result.rounding):
+            self.queue.replayed(task, result, self._network.now)
+        else:
+            self.queue.failed(task, result.peer)
 
     def _open_replay(
         self, peer: str, asked: pnode_pb2.UpdateReport, reply: pnode_pb2.RoundReply
@@ -357,7 +370,8 @@ class CommunityVerification:
         for update in updates:
             self._roster.delivered(update.group)
         for peer in self._trust.referee_record.faulty:
-            if not self.queue.is_busy(peer):
+            is_suitable = peer not in self._roster.by_peer or self._can_reproduce(peer, updates[0])
+            if is_suitable and not self.queue.is_busy(peer):
                 due = {peer: self._network.now + patience_s + rounds.ROUND_STALL_S}
                 self.queue.open(
                     Task(updates[0], after, patience_s, Kind.SPOT_CHECK, verifiers=(peer,), due=due)

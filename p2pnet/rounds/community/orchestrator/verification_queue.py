@@ -61,6 +61,7 @@ class VerificationQueue:
         agrees: returns whether a referee's build is known to agree with that of a result.
         invitation_of: returns the invitation in which a peer has its seat, or "".
         is_registered: returns whether a governor vouches for a peer.
+        can_reproduce: returns whether a ready referee's precision suits an update.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class VerificationQueue:
         agrees: Callable[[str, Result], bool] = lambda peer, result: True,
         invitation_of: Callable[[str], str] = lambda peer: "",
         is_registered: Callable[[str], bool] = lambda peer: False,
+        can_reproduce: Callable[[str, Result], bool] = lambda peer, update: True,
     ) -> None:
         self._tasks: list[Task] = []
         self._referees = referees
@@ -81,6 +83,7 @@ class VerificationQueue:
         self._pool = pool
         self._replay_s = replay_s
         self._agrees = agrees
+        self._can_reproduce = can_reproduce
         self._draw = VerifierDraw(referees, rng, replay_s, invitation_of, is_registered)
         self._trial_samples_max = math.inf
         self._trial_samples = Counter[str]()  # by referee, since `allow_trials`
@@ -492,4 +495,6 @@ class VerificationQueue:
                 return differences, load
             return is_incomparable, load, differences
 
-        return min((peer for peer in ready if peer in self._referees), key=rank, default="")
+        referees = (peer for peer in ready if peer in self._referees)
+        suitable = (peer for peer in referees if self._can_reproduce(peer, task.update))
+        return min(suitable, key=rank, default="")

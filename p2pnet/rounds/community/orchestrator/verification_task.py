@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import pairwise
 
+from p2pnet.graph.attestations import is_coarse
 from p2pnet.rounds.community.orchestrator.results import Result
 
 # Why an update does not count.
@@ -38,7 +39,7 @@ class Stability(Enum):
     """Whether rounding alone can change an update beyond the tolerance, as with too high a rate.
 
     Before a referee blames a machine that rounds differently, it tests that: it repeats its replay
-    from weights that differ in the last bit.
+    from weights that differ in the last bit, of float16 if the dispute involves that.
     """
 
     UNTESTED = auto()
@@ -195,6 +196,14 @@ class Task:
         """Like `is_disputed`, but it stays true while a referee's result is being compared."""
         outcomes = (self.outcome(result, self.update) for result in self.verifier_results)
         return self.is_disputed or Outcome.FAR in outcomes
+
+    @property
+    def involves_float16(self) -> bool:
+        """Whether float16 may explain a dispute. It must have been declared before the round."""
+        if not (self.update.is_mixed and self.update.allows_float16):
+            return False
+        results = (self.update, *self.results.values())
+        return any(is_coarse(result.fingerprint) for result in results)
 
     def reproduced_by(self, *references: Result) -> list[Result]:
         """The volunteers' results that are near any of these."""
