@@ -68,6 +68,11 @@ def is_coarse(fingerprint: str) -> bool:
     return fingerprint[STEPS_CHARS - 1 : STEPS_CHARS] == "1"
 
 
+def as_coarse(fingerprint: str) -> str:
+    """The same fingerprint, of a machine that `is_coarse`."""
+    return f"{fingerprint[: STEPS_CHARS - 1]}1{fingerprint[STEPS_CHARS:]}"
+
+
 @dataclass(frozen=True, slots=True)
 class Named:
     """A parsed tensor name. `node` is "" for the loss of a shard."""

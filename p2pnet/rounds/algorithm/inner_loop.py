@@ -24,7 +24,7 @@ from p2pnet.compute.state import encode_state, view_state, without_optimizer
 from p2pnet.data.batching import batching_of
 from p2pnet.data.packing import pack, pack_sharing
 from p2pnet.errors import MalformedError, RefusedError, UsageError
-from p2pnet.graph.attestations import STEPS_CHARS
+from p2pnet.graph.attestations import STEPS_CHARS, as_coarse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import uses_kernels
 from p2pnet.graph.settings import TARGET, usual_warmup
@@ -32,7 +32,7 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms, add_rollouts
-from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm import outer_step, precision
 from p2pnet.rounds.algorithm.assignments import Assignment
 from p2pnet.rounds.algorithm.step_times import StepTimes
 from p2pnet.rounds.algorithm.update_weights import targets_of
@@ -81,7 +81,7 @@ class Progress:
         seconds: the duration of the finished steps.
         fixed_s: at its end, see `StepTimes`.
         steps_max: it ends after this many steps.
-        wraps_up: it ends as soon as it has a step, and drops one that is less than half done.
+        wraps_up: it ends as soon as it has `steps_min`, and drops one that is less than half done.
     """
 
     steps: int = 0
@@ -91,10 +91,11 @@ class Progress:
     steps_max: float = math.inf
     wraps_up: bool = False
     step_share: float = 0.0
+    steps_min: int = 1
 
     def is_over(self, share_of_step: float) -> bool:
         """Whether the loop ends here, with this share of the current step done."""
-        is_cut_short = self.wraps_up and self.steps > 0 and share_of_step < 0.5
+        is_cut_short = self.wraps_up and self.steps >= self.steps_min and share_of_step < 0.5
         return is_cut_short or self.steps >= self.steps_max
 
 
@@ -107,7 +108,7 @@ class InnerLoop:
 
     Attributes:
         device: where it computes.
-        backend: with which a `GpuTrainer` computes there; None: a `LocalTrainer` does.
+        backend: with which a `GpuTrainer` computes in float16; None: a `LocalTrainer` trains.
         pack_tokens: the longest pack for which its caller has reserved memory.
     """
 
@@ -125,6 +126,7 @@ class InnerLoop:
         self._lacks_kernels = self._needs_float32 = False
         # The last inner loop's trainer, and its reference model, if they can be used again.
         self._idle: tuple[LocalTrainer | None, LocalTrainer | None] = None, None
+        self._idle_backend: Backend | None = None
         self._loading = asyncio.Lock()
         self._step_times = StepTimes()
 
@@ -134,13 +136,15 @@ class InnerLoop:
         usual = self._compute.fingerprint_of(self.device)
         if self._lacks_kernels:  # its sums differ from those of equal machines that have them
             return usual[:STEPS_CHARS] + usual[STEPS_CHARS:][::-1]
-        return _with_rounding(usual, "" if self.backend is None else self.backend.name)
+        if self.backend is None:
+            return usual
+        return _with_rounding(as_coarse(usual), self.backend.name)
 
     async def move_to(self, device: str) -> None:
         """Unloads the frozen VNodes, while no inner loop runs. `load_frozen` must follow."""
         async with self._loading:
             self.device, self._frozen, self._step_times = device, None, StepTimes()
-            self.backend = None
+            self.backend = self._idle_backend = None
             self.release()
 
     def release(self) -> None:
@@ -197,13 +201,15 @@ class InnerLoop:
         began = loop_time()
         sizes = len(data[0]), assignment.steps, assignment.samples
         batches = await asyncio.to_thread(batching_of(graph).inner_batches, *sizes)
-        idle, self._idle = self._idle, (None, None)
-        trainer = fixed = await self._trainer(graph, start.states, start.step, idle[0])
+        backend = self._backend_of(assignment, progress)
+        idle = self._idle if backend is self._idle_backend else (None, None)
+        self._idle, self._idle_backend = (None, None), backend
+        trainer = fixed = await self._trainer(graph, start.states, start.step, backend, idle[0])
         if objective is not None:
             objective = objective.at(assignment.positions)
             states = objective.reference or start.unperturbed or start.states
             fixed = await self._trainer(
-                graph, states, start.step, idle[1] if objective.reference else None
+                graph, states, start.step, backend, idle[1] if objective.reference else None
             )
             fixed.runner.cores = self._compute.cores
         done: list[Metrics] = []
@@ -268,11 +274,23 @@ class InnerLoop:
             raise RefusedError(why, code=BAD_REQUEST) from None
         return update, report
 
+    def _backend_of(self, assignment: Assignment, progress: Progress) -> Backend | None:
+        """A loop that begins in float16 must go on until its replays may use that too."""
+        if self.backend is None:
+            return None
+        if precision.allows_float16(assignment, progress.steps_max):
+            progress.steps_min = precision.FLOAT16_STEPS_MIN
+            return self.backend
+        from p2pnet.compute.backends.float32 import FLOAT32  # torch
+
+        return FLOAT32
+
     async def _trainer(
         self,
         graph: CompiledGraph,
         states: Mapping[str, bytes],
         step: int,
+        backend: Backend | None,
         idle: LocalTrainer | None,
     ) -> LocalTrainer:
         """Building one takes about as long as a short step, so an `idle` one is used again."""
@@ -280,10 +298,10 @@ class InnerLoop:
             await self._compute.run(idle.restart, graph, states, step)
             return idle
         weights = _without_optimizer(graph, states)
-        if self.backend is not None:
+        if backend is not None:
             from p2pnet.vnode.training.gpu_trainer import GpuTrainer  # torch
 
-            given = graph, weights, step, self.device, self._frozen, self.backend
+            given = graph, weights, step, self.device, self._frozen, backend
             return await self._compute.run(GpuTrainer, *given)
         make = partial(LocalTrainer, is_inner_loop=True)
         return await self._compute.run(
