@@ -9,6 +9,7 @@ the update may be a plain gradient instead.
 Read what all rounds share first:
 
 1. `algorithm`: the arithmetic. Begin with `assignments`, `inner_loop` and `outer_step`.
+   `update_comparison` and `precision` say how far honest machines may be apart.
 2. `planning`: who trains which samples, for how long, and why the others are idle.
 3. `orchestrator` polls the peers and keeps the job's ledger and timeline; `worker` and `host`
    answer the polls.

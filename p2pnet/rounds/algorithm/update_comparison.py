@@ -5,7 +5,7 @@ as the outer step decodes it, so no choice of codes or block scales lets a cheat
 than that. A distance that forgave the noise of quantization would also forgive a cheater who
 chooses which values round up. So where that noise is too large, updates get 8 bits instead.
 
-`benchmarks.update_distances` measures honest distances, and what a cheater can change.
+`benchmarks.float16_tolerance` measures honest distances, and what a cheater can change.
 """
 
 from __future__ import annotations
@@ -14,8 +14,12 @@ import numpy as np
 
 from p2pnet.compute.state import PARAM, decode_state, encode_state
 from p2pnet.errors import MalformedError
+from p2pnet.graph.attestations import is_coarse
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.rounds.algorithm.assignments import assignment_of
 from p2pnet.rounds.algorithm.outer_step import States, new_buffers, parameter_changes
+from p2pnet.rounds.algorithm.precision import allows_float16
+from p2pnet.v1.pnode_pb2 import UpdateReport
 
 # The largest relative distance between two pseudo-gradients of the same samples. Measured after 30
 # and 300 steps of a transformer and an MLP: 0.0004 with other threads or instructions, 0.02 where
@@ -49,6 +53,16 @@ def is_near(
         if not is_within(ours, others, tolerance):
             return False
     return True
+
+
+def stability_tolerance(report: UpdateReport) -> float:
+    """How far `perturbed` weights may move a referee's replay in a stable job.
+
+    In float16 any perturbation moves it about as far as another card's is.
+    """
+    if is_coarse(report.fingerprint) and allows_float16(assignment_of(report), report.steps):
+        return COMMUNITY_DISTANCE_MAX
+    return STABLE_DISTANCE_MAX
 
 
 def perturbed(states: States, in_float16: bool = False) -> dict[str, bytes]:

@@ -369,7 +369,7 @@ class CommunityWorker:
                 start.states,
                 first,
                 update,
-                update_comparison.STABLE_DISTANCE_MAX,
+                update_comparison.stability_tolerance(report),
             )
             return RoundReply(repeated=request.stability_test, unstable=not is_stable)
         report.trainer, stored = task.trainer, self._updates_for(point.digest)
