@@ -10,9 +10,9 @@ import hashlib
 import json
 import math
 import platform
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib import metadata
 from typing import Any
@@ -48,7 +48,7 @@ PROBE_S, TOTAL_S, SPEED_S = 40.0, 100.0, 8.0  # limits; a step in progress still
 STEPS, BATCH, TOKENS = 30, 2, 128  # of the inner loop
 SPEED_WIDTH = 512
 REPORT = "report this output: other machines could not verify this one"
-# What an x86 CPU with AVX2 gets: `kernels_digest`, and the `sketch` of `inner_loop_update`.
+# What an x86 CPU with AVX2 gets: `kernels_digest`, and the `sketch` in `update_distance`.
 DIGEST = "1cb2a8bf773b3142"
 SKETCH = (
     -1.30620, -0.35083, -0.14363, -0.82355, 0.50199, 1.30837, 1.36089, -1.55420, -0.11836, -0.11295,
@@ -56,6 +56,13 @@ SKETCH = (
     -0.22217, 1.10895, -1.40691, -0.11264, -0.82955, 0.35998, 1.26821, 0.39937, 0.79764, -0.22461,
     0.21992, -0.93898, -0.59366, -0.11293, 0.29367, -0.56691, 0.20077, -0.94250, 0.63692, 0.40802,
     0.69376, -0.58359, 0.08342, 0.98146, 0.18164, 0.53917, -0.17195, 0.29861,
+)  # fmt: skip
+SKETCH_8_BITS = (
+    -1.31075, -0.22214, -0.10425, -0.77934, 0.52324, 1.19530, 1.35577, -1.49532, -0.25339, -0.10384,
+    -0.17707, -0.13852, 0.83739, -0.03326, 0.53650, -1.16840, 0.79598, 0.57952, 0.09224, 0.35170,
+    -0.23229, 1.08000, -1.43121, -0.22549, -0.87282, 0.14027, 1.27375, 0.62906, 0.93298, -0.15549,
+    0.19290, -0.86939, -0.71534, -0.17876, 0.16422, -0.56951, 0.25758, -0.95503, 0.31522, 0.70242,
+    0.55900, -0.57376, 0.50145, 1.06028, 0.22891, 0.36429, -0.26929, 0.35687,
 )  # fmt: skip
 
 
@@ -107,9 +114,11 @@ async def _findings(device: Device) -> AsyncIterator[Finding]:
             detail = f"digest {digest}, {'as' if digest == DIGEST else 'unlike'} on other CPUs"
             advice = "" if digest == DIGEST else "report this: its answers may differ from theirs"
             yield Measured("kernels", detail, advice, value=digest)
-        distance = distance_of(await inner_loop_update(compute))
+        loop = InnerLoop(compute)
+        distance = await update_distance(compute, loop)
+        where = device.title if loop.backend is None else f"{device.title} in float16"
         detail = (
-            f"after {STEPS} steps on {device.title}, about {distance:.3%} from a reference CPU's; "
+            f"after {STEPS} steps on {where}, about {distance:.3%} from a reference CPU's; "
             f"a community tolerates {limit:.0%}"
         )
         yield Measured("update", detail, "" if distance <= limit else REPORT, value=distance)
@@ -137,15 +146,23 @@ def kernels_digest() -> str:
     return digest.hexdigest()[:16]
 
 
-async def inner_loop_update(compute: ComputePool) -> Array:
-    """The update of a volunteer that pre-trains a small model for a round."""
+async def update_distance(compute: ComputePool, loop: InnerLoop) -> float:
+    """Pre-trains a small model for a round, and estimates the update's distance as a verifier."""
     graph, states = _model(128, 2, train=["*"], rounds={"steps": STEPS})
     trainer = await compute.run(LocalTrainer, outer_step.local_graph(graph, "", 0), states, 0)
     initial = await compute.run(trainer.states)
+    await loop.load_frozen(graph, _load_nothing)  # which chooses a card's backend
     assignment = Assignment.of((range(STEPS * BATCH),), STEPS, STEPS)
+    assignment = replace(assignment, has_8_bits=loop.backend is not None)
     start = RoundStart(graph, 0, initial)
-    update, _ = await InnerLoop(compute).train(start, "", _samples(STEPS * BATCH), assignment)
-    return change(graph, initial, update)
+    update, _ = await loop.train(start, "", _samples(STEPS * BATCH), assignment)
+    values = change(graph, initial, update)
+    reference = SKETCH_8_BITS if assignment.has_8_bits else SKETCH
+    return float(np.linalg.norm(sketch(values) - reference) / np.linalg.norm(values))
+
+
+async def _load_nothing(runner: StageRunner, vnodes: Sequence[str]) -> None:
+    """The model has no frozen weights."""
 
 
 def change(graph: CompiledGraph, states: Mapping[str, bytes], update: bytes) -> Array:
@@ -162,11 +179,6 @@ def sketch(vector: Array, size: int = 48) -> Array:
     """A count sketch (Charikar et al., 2002), which keeps distances to within about a tenth."""
     buckets, signs = _noise("sketch", 2, len(vector)).astype(np.int64)
     return np.bincount(buckets % size, vector * np.sign(signs + 0.5), size)
-
-
-def distance_of(update: Array) -> float:
-    """Estimates an update's distance from the reference, relative to its norm."""
-    return float(np.linalg.norm(sketch(update) - SKETCH) / np.linalg.norm(update))
 
 
 async def _tokens_per_s(compute: ComputePool) -> tuple[float, int]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import platform
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +14,11 @@ from click.testing import CliRunner
 
 from p2pnet.cli.node import machine_benchmark
 from p2pnet.cli.node.doctor import doctor
+from p2pnet.compute.backends.gpu.backend import GpuBackend
 from p2pnet.node import hardware
+from p2pnet.rounds.algorithm.inner_loop import InnerLoop
+from p2pnet.rounds.algorithm.update_comparison import COMMUNITY_DISTANCE_MAX
+from p2pnet.vnode.executor import ComputePool
 
 
 @pytest.mark.more
@@ -29,6 +35,15 @@ def test_this_machine_matches_the_reference(
     assert found["update"]["value"] < 0.01 < found["training"]["value"]
     assert not any(str(private) in result.output for private in (tmp_path, f"{Path.home()}/"))
     assert f" {platform.node()} " not in result.output
+
+
+@pytest.mark.more
+def test_float16_is_compared_with_8_bits() -> None:
+    with closing(ComputePool()) as compute:
+        loop = InnerLoop(compute)
+        loop.backend = GpuBackend()
+        distance = asyncio.run(machine_benchmark.update_distance(compute, loop))
+    assert 0.001 < distance < COMMUNITY_DISTANCE_MAX / 2
 
 
 def test_a_sketch_estimates_a_distance() -> None:
