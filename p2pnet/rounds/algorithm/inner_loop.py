@@ -126,7 +126,7 @@ class InnerLoop:
         self._lacks_kernels = self._needs_float32 = False
         # The last inner loop's trainer, and its reference model, if they can be used again.
         self._idle: tuple[LocalTrainer | None, LocalTrainer | None] = None, None
-        self._idle_backend: Backend | None = None
+        self._idle_backend: PackBackend | None = None
         self._loading = asyncio.Lock()
         self._step_times = StepTimes()
 
@@ -274,7 +274,7 @@ class InnerLoop:
             raise RefusedError(why, code=BAD_REQUEST) from None
         return update, report
 
-    def _backend_of(self, assignment: Assignment, progress: Progress) -> Backend | None:
+    def _backend_of(self, assignment: Assignment, progress: Progress) -> PackBackend | None:
         """A loop that begins in float16 must go on until its replays may use that too."""
         if self.backend is None:
             return None
@@ -290,7 +290,7 @@ class InnerLoop:
         graph: CompiledGraph,
         states: Mapping[str, bytes],
         step: int,
-        backend: Backend | None,
+        backend: PackBackend | None,
         idle: LocalTrainer | None,
     ) -> LocalTrainer:
         """Building one takes about as long as a short step, so an `idle` one is used again."""
