@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterator
 
 import numpy as np
@@ -22,10 +23,12 @@ from p2pnet.graph.gpu_memory import Checkpointing
 
 logger = logging.getLogger(__name__)
 
-# Of a gradient from float32's: half of what a community's verification tolerates.
-DISTANCE_MAX = 0.025
+# Of a gradient from float32's. Honest ones have about 0.5 %, and verification tolerates 5 %.
+DISTANCE_MAX = 0.015
+# A trained model magnifies any rounding on a few random sequences. A faulty path fails on all.
+_TRIES = 3
 _FLOAT16_CAPABILITY_MIN = (7, 0)  # NVIDIA's earlier cards compute float16 slower than float32
-_LENGTHS = 61, 17, 40  # of the check's samples
+_LENGTHS = 45, 18  # of a try's samples
 _ADAPTER_STD = 0.002  # of a LoRA matrix that would begin as zeros, and so hide errors
 
 
@@ -41,16 +44,14 @@ def choose_backend(model: Model) -> PackBackend:
     for param in model.params.values() if model.is_adapter else ():
         noise = torch.randn(param.shape, generator=torch.Generator().manual_seed(0))
         param.detach().add_(noise.to(param.device), alpha=_ADAPTER_STD)
-    pack = _test_pack(model)
-    wanted = _gradient(model, FLOAT32, pack).clone()
     for backend in candidates(model.device):
         try:
-            distance = float((_gradient(model, backend, pack) - wanted).norm() / wanted.norm())
+            distance = _least_distance(model, backend)
             why = f"its gradient is {distance:.1%} away from float32's"
         except Exception as error:  # the errors of Triton and of its compilers have no common type
             if is_out_of_memory(error):
                 raise
-            distance, why = np.inf, str(error).strip().partition("\n")[0] or type(error).__name__
+            distance, why = math.inf, str(error).strip().partition("\n")[0] or type(error).__name__
         if distance <= DISTANCE_MAX:
             logger.info(
                 "%s trains on %s in %s; %s", model.graph.name, model.device, backend.name, why
@@ -76,10 +77,24 @@ def candidates(device: torch.device) -> Iterator[PackBackend]:
     yield GpuBackend(attention_kernels=attention_kernels)
 
 
-def _test_pack(model: Model) -> JoinedPack:
+def _least_distance(model: Model, backend: PackBackend) -> float:
+    """Tries packs until one is near enough. An overflow ends that, with infinity."""
+    least = math.inf
+    for seed in range(_TRIES):
+        pack = _test_pack(model, seed)
+        wanted = _gradient(model, FLOAT32, pack).clone()
+        distance = float((_gradient(model, backend, pack) - wanted).norm() / wanted.norm())
+        if not math.isfinite(distance):
+            return math.inf
+        if (least := min(least, distance)) <= DISTANCE_MAX:
+            break
+    return least
+
+
+def _test_pack(model: Model, seed: int) -> JoinedPack:
     graph = model.graph
     positions = np.concatenate([np.arange(min(each, graph.max_length)) for each in _LENGTHS])
-    tokens = np.random.default_rng(0).integers(model.vocabulary, size=len(positions))
+    tokens = np.random.default_rng(seed).integers(model.vocabulary, size=len(positions))
     return JoinedPack.of(graph, [Samples(tokens, positions, np.roll(tokens, -1))])
 
 

@@ -213,6 +213,19 @@ def test_the_first_path_that_passes_its_check_is_used(llama, has_working, monkey
     assert "away from float32's" in caplog.messages[1]
 
 
+@pytest.mark.parametrize(("error", "passes"), [(1.1, True), (np.inf, False)])
+def test_one_sensitive_sample_does_not_fail_the_check_unless_it_overflows(
+    llama, error, passes, monkeypatch
+):
+    """SmolLM2-135M's gradient is 8 % away for some random samples, and 0.5 % for most."""
+    graph, states = network(llama, "int4")
+    backend, real, errors = backend_of(), choice._gradient, iter([1, error])
+    monkeypatch.setattr(choice, "candidates", lambda device: [backend])
+    monkeypatch.setattr(choice, "_gradient", lambda *given: real(*given) * next(errors, 1))
+    frozen = LocalTrainer(graph, states, 0, DEVICE).runner
+    assert (backend_for(graph, frozen) is backend) == passes
+
+
 def test_the_float32_backend_gives_the_results_of_separate_vnodes(llama):
     graph, states = network(llama, "")
     packs = pack(graph, *samples(LENGTHS))
