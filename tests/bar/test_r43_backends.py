@@ -2,11 +2,15 @@
 
 The seed draws a family, the format of its weights, the samples' lengths, the size of the residual
 stream from 1e-6 to 1e6, and so that of its gradient, and how much is recomputed.
+
+A few drawn models are ill-conditioned: the reference's own gradient moves by more than the bound
+when its weights are rounded as float16 would. Their gradients need only be finite.
 """
 
 from __future__ import annotations
 
 import random
+from math import isfinite
 from pathlib import Path
 from unittest import mock
 
@@ -30,13 +34,15 @@ from p2pnet.compute.backends.gpu import kernels
 from p2pnet.compute.quantization import INT4, KINDS
 from p2pnet.data.packing import pack
 from p2pnet.errors import MalformedError
+from p2pnet.rounds.algorithm.update_comparison import perturbed
 from p2pnet.vnode.training import gpu_trainer as tested
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 GRADIENT_DISTANCE_MAX, LOGPROB_ERROR_MAX = 0.01, 0.01
 
 
-def run_seed(path: Path, seed: int) -> None:
+def run_seed(path: Path, seed: int) -> bool:
+    """Returns whether the drawn model is well-conditioned."""
     rng = random.Random(seed)
     family, weights = rng.choice(sorted(MODELS)), rng.choice(["", *KINDS])
     factor = 10 ** rng.uniform(-6, 4 if weights == INT4 else 6)  # int4's scales are float16
@@ -45,10 +51,15 @@ def run_seed(path: Path, seed: int) -> None:
     lengths = [rng.randint(1, 60) for _ in range(rng.randint(1, 8))]
     packs, reference = pack(graph, *samples(lengths, seed=seed)), LocalTrainer(graph, states, 0)
     wanted = gradient(reference, packs)
+    learning = {vnode: state for vnode, state in states.items() if not graph.is_frozen(vnode)}
+    rounded = perturbed(learning, in_float16=True)
+    moved = distance(gradient(LocalTrainer(graph, states | rounded, 0), packs), wanted)
+    is_well_conditioned = moved <= GRADIENT_DISTANCE_MAX
     for backend in map(backend_of, PATHS):
         trainer = gpu_trainer(graph, states, backend, spare_bytes=rng.choice([0, 1 << 20, 1 << 30]))
         with mock.patch.object(tested, "FLOAT32", backend_of("torch")):  # hides no overflow
-            assert distance(gradient(trainer, packs), wanted) <= GRADIENT_DISTANCE_MAX, seed
+            away = distance(gradient(trainer, packs), wanted)
+            assert away <= GRADIENT_DISTANCE_MAX if is_well_conditioned else isfinite(away), seed
             assert trainer.metrics.loss == pytest.approx(reference.metrics.loss, rel=1e-3)
             if weights:  # only adapters have objectives that score
                 found, right = (
@@ -56,6 +67,7 @@ def run_seed(path: Path, seed: int) -> None:
                     logprobs(LocalTrainer(graph, states, 0), packs),
                 )
                 np.testing.assert_allclose(found, right, atol=LOGPROB_ERROR_MAX)
+    return is_well_conditioned
 
 
 def logprobs(trainer: LocalTrainer, packs: list[dict[str, np.ndarray]]) -> np.ndarray:
@@ -67,8 +79,8 @@ def logprobs(trainer: LocalTrainer, packs: list[dict[str, np.ndarray]]) -> np.nd
 
 @pytest.mark.parametrize("seeds", parts(100, as_written=1000), ids=["few", "more"])
 def test_r43_backends_agree(tmp_path: Path, seeds: range) -> None:
-    for seed in seeds:
-        run_seed(tmp_path / str(seed), seed)
+    ill_conditioned = [seed for seed in seeds if not run_seed(tmp_path / str(seed), seed)]
+    assert len(ill_conditioned) <= 0.05 * len(seeds)
 
 
 def test_mutant_that_does_not_scale_its_operands(tmp_path: Path) -> None:
