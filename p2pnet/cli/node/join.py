@@ -62,10 +62,10 @@ The node also leaves at SIGTERM, at `p2pnet leave`, and when its terminal closes
 a pipe, or with TERM=dumb or CI set, it prints only lines.
 
 A bootstrap SOURCE is a LINK, a multiaddr, /dnsaddr/NAME, a list in a file or at an HTTP(S) URL, or
-a quoted join command. A new node that gets no link takes the addresses for a public swarm's, as
-with --public. hivemind:MULTIADDR[#NAME] finds peers through a hivemind swarm. The default
-is $P2PNET_BOOTSTRAP (comma-separated), else bootstrap_peers.txt of the clone or the package. Peers
-from the last run are always tried too.
+a quoted join command. A new node that gets only addresses becomes public once a public swarm there
+accepts it; a private swarm's refusal is an error. hivemind:MULTIADDR[#NAME] finds peers through a
+hivemind swarm. The default is $P2PNET_BOOTSTRAP (comma-separated), else bootstrap_peers.txt of the
+clone or the package. Peers from the last run are always tried too.
 
 The node remembers the flags that select its name, its swarm, whom it serves and its resource
 limits, but not --dedicated, --allow-sleep, --api, --dashboard or the output flags. `p2pnet config
@@ -98,7 +98,7 @@ address, or a public community's link; null in a private community, which needs 
 `metrics` are null without their flags. `remembered` has the flags taken from the last run.
 `invitation` has public multiaddrs through which others can join. `community` is {"charter", "name"}
 for a member, with a null name until it has found the charter. Joining, leaving or changing a
-limit in the dashboard restarts the node, which is then `ready` again.
+limit in the dashboard restarts the node, which is then `ready` again. So does becoming public.
 """
 
 
@@ -336,7 +336,7 @@ def join(
         from p2pnet.cli.node.join_flags import JoinFlags, is_authority
         from p2pnet.cli.node.join_output import JoinOutput
         from p2pnet.cli.node.limits import limit_flags
-        from p2pnet.cli.node.swarm_choice import choose_swarm
+        from p2pnet.cli.node.swarm_choice import SwarmKind, choose_swarm
         from p2pnet.dht.wire import KAD_PROTOCOL
         from p2pnet.net.interfaces import wildcard_addrs
         from p2pnet.node.node_config import NodeConfig
@@ -401,7 +401,7 @@ def join(
 
         leave_former_swarm(config)
     try:
-        flags.set_public(flags.link is None and choose_swarm(config, flags))
+        kind = choose_swarm(config, flags) if flags.link is None else SwarmKind.PRIVATE
     except DataDirInUseError:
         if flags.swarm_link is None or flags.needs_restart:
             raise
@@ -411,6 +411,8 @@ def join(
         row = {"event": "link", "link": flags.swarm_link.written()}
         print_result(row, as_json, "The running node now uses this link.")
         return
+    flags.set_public(kind is SwarmKind.PUBLIC)
+    flags.is_undecided = kind is SwarmKind.UNDECIDED
     config = replace(config, public=flags.is_public)
     new_output = partial(JoinOutput, flags=flags, as_json=as_json, log_event=log_event)
     try:
@@ -462,6 +464,7 @@ async def _run(
     import trio
 
     with _gc_paused():
+        from p2pnet.cli.node.swarm_choice import enter_found_swarm, wait_for_public_swarm
         from p2pnet.node.pnode import run_node
 
         gc.freeze()  # full collections stop the node, and need not scan the modules
@@ -481,18 +484,31 @@ async def _run(
         ended.set()
         stop.set()
 
+    async def stop_for_public_swarm(found: trio.Event) -> None:
+        if await wait_for_public_swarm(config, flags) and not stop.is_set():
+            found.set()
+            stop.set()
+
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop_at_signal)
         if until_eof:
             nursery.start_soon(stop_at_eof)
         while True:
-            with closing(output):
-                following = await run_node(config, output, stop)
-            if following is None or ended.is_set():
+            found = trio.Event()
+            async with trio.open_nursery() as beside:
+                if flags.is_undecided:
+                    beside.start_soon(stop_for_public_swarm, found)
+                with closing(output):
+                    following = await run_node(config, output, stop)
+                beside.cancel_scope.cancel()
+            if ended.is_set() or not (following or found.is_set()):
                 break
-            from p2pnet.cli.node.rejoin import prepare_restart
+            if following is None:
+                config = enter_found_swarm(config, flags)
+            else:
+                from p2pnet.cli.node.rejoin import prepare_restart
 
-            config = prepare_restart(config, following, flags)
+                config = prepare_restart(config, following, flags)
             stop, output = trio.Event(), new_output(config)
         nursery.cancel_scope.cancel()
 

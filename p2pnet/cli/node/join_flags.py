@@ -41,6 +41,7 @@ class JoinFlags:
         link: the link of the community to join, from --community or, once read, from a source.
         swarm_link: once the sources are read, that of the private swarm to join.
         was_public, is_public: whether the node was in a public swarm in its last run, and is now.
+        is_undecided: it has only addresses, at which no swarm has answered yet.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class JoinFlags:
             saved = saved_flags.read(self._data_dir)
         self._former_community = _community_in(saved)
         self.was_public, self.is_public = "public" in saved, False
+        self.is_undecided = False
         leaves_public = self.was_public and not self._settings["public"].value
         changes_swarm = self.changes_community or leaves_public
         if changes_swarm and self._settings["bootstrap"].source == REMEMBERED:
@@ -98,7 +100,7 @@ class JoinFlags:
 
     def set_public(self, is_public: bool) -> None:
         """Notes which kind of swarm the flags have turned out to name."""
-        self.is_public = is_public
+        self.is_public, self.is_undecided = is_public, False
         if not is_public:
             self.recalled.pop("public", None)
 
@@ -175,13 +177,13 @@ class JoinFlags:
     def remember_community(self, link: Link) -> None:
         """Stores the link of a community that is new, or now private; raises ResourceError."""
         self._write("", link)
-        self.link, self._awaits_link = link, False
+        self.link, self._awaits_link, self.is_undecided = link, False, False
 
     def replace_community(self, link: Link, name: str) -> None:
         """Changes the settings for a restart as a member, which then calls `remember`."""
         self._former_community = self.link.community_id if self.link else ""
         self.link, self.recalled, self._clone_list = link, {}, None
-        self.swarm_link, self._awaits_link = None, False
+        self.swarm_link, self._awaits_link, self.is_undecided = None, False, False
         self._settings["bootstrap"] = Setting("bootstrap", (), DEFAULT)
         self._settings["name"] = Setting("name", name, FLAG)
 
@@ -192,7 +194,7 @@ class JoinFlags:
         """
         self.link, self.swarm_link, self.sources, self._clone_list = None, None, [], None
         self._has_left = self._awaits_link = True
-        self.is_public = False
+        self.is_public = self.is_undecided = False
         for key in ("bootstrap", "service", "public"):
             self._settings[key] = Setting(key, (), DEFAULT)
         self.recalled = {}
@@ -213,7 +215,7 @@ class JoinFlags:
         }
         # wherever it came from, so that an edited file cannot open a member to anybody's networks
         flags["community"] = link and str(link)
-        flags["public"] = self.is_public and link is None  # also if bare addresses implied it
+        flags["public"] = self.is_public and link is None  # also without --public
         stays_left = self._awaits_link and link is None
         if stays_left:  # `join` says how to return
             flags["community"] = saved_flags.read(self._data_dir).get("community")
@@ -246,6 +248,8 @@ class JoinFlags:
             shown = self.recalled | ({"community": "LINK"} if "community" in self.recalled else {})
             yield f"Remembered from the last run: {saved_flags.as_typed(shown)}"
             yield "`p2pnet join --forget FLAG` drops one of these, `--forget all` all."
+        if self.is_undecided:
+            yield "No bootstrap peer has answered. This node is private until a public one does."
         if self._clone_list is not None:
             peers = counted(len(self._peers.addrs), "bootstrap peer")
             yield f"Read {peers} from this clone's {self._clone_list}."

@@ -1,17 +1,27 @@
 """Decides which swarm a node without a community is in, and prepares its data dir for that.
 
 A node is in a private swarm unless its user has asked for a public one: by --public, or by giving
-an unused node bare addresses. What a node has stored never goes with it into another swarm.
+an unused node the address of a peer that accepts strangers. What a node has stored never goes with
+it into another swarm.
 """
 
 from __future__ import annotations
 
 import logging
 from contextlib import closing
+from dataclasses import replace
+from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 
+import trio
+
+from p2pnet.base.backoff import Backoff
 from p2pnet.base.datadir import DataDir
+from p2pnet.bootstrap.joining import ALONE_MIN_S, JOIN_RETRY_MAX_S
 from p2pnet.bootstrap.link import SwarmLink
+from p2pnet.bootstrap.public_check import accepts_strangers
+from p2pnet.bootstrap.sources import Bootstrap, read_all
 from p2pnet.cli.node.former_swarm import (
     forget_contacts,
     has_stored,
@@ -22,6 +32,7 @@ from p2pnet.cli.node.join_flags import JoinFlags
 from p2pnet.errors import UsageError
 from p2pnet.net import identity
 from p2pnet.net.multiaddr import parse
+from p2pnet.net.network import NotAdmittedError
 from p2pnet.node import private_swarm
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.persistence import known_members
@@ -30,10 +41,19 @@ from p2pnet.records.swarm_key import after_link
 logger = logging.getLogger(__name__)
 
 
-def choose_swarm(config: NodeConfig, flags: JoinFlags) -> bool:
-    """Returns whether the node's swarm is public.
+class SwarmKind(Enum):
+    """UNDECIDED is private, until `wait_for_public_swarm` finds that the node's peers are not."""
+
+    PRIVATE = auto()
+    PUBLIC = auto()
+    UNDECIDED = auto()
+
+
+def choose_swarm(config: NodeConfig, flags: JoinFlags) -> SwarmKind:
+    """Returns the kind of the node's swarm.
 
     Raises:
+        NotAdmittedError: the node has no link, and its bootstrap peers require one.
         UsageError: the flags contradict each other, or would expose what the node has stored.
         LocalError: another node runs in the data dir, or it cannot be used.
     """
@@ -53,16 +73,60 @@ def choose_swarm(config: NodeConfig, flags: JoinFlags) -> bool:
         data.open()
         if is_closed:
             _enter_closed(data.path)
-            return False
+            return SwarmKind.PRIVATE
         if link is not None:
             _enter_private(data.path, link, is_default=not flags.sources)
-            return False
-        if config.public or _has_public_peers(data.path, config, flags):
+            return SwarmKind.PRIVATE
+        peers = Bootstrap(config.bootstrap, hivemind_swarms=config.hivemind_swarms)
+        is_open = not config.public and _follows_addresses(data.path, config, flags)
+        if config.public or (is_open and trio.run(_is_public, peers, config)):
             _enter_public(data.path)
-            return True
+            return SwarmKind.PUBLIC
         if flags.was_public:
             forget_contacts(data.path)
-        return False
+        return SwarmKind.UNDECIDED if is_open else SwarmKind.PRIVATE
+
+
+async def wait_for_public_swarm(config: NodeConfig, flags: JoinFlags) -> bool:
+    """Asks an undecided node's peers until one accepts it. False if the node is in use by then.
+
+    Raises:
+        NotAdmittedError: they require a link.
+    """
+    backoff = Backoff(ALONE_MIN_S, JOIN_RETRY_MAX_S)
+    read = partial(read_all, config.bootstrap_sources or (), optional="all")
+
+    def is_undecided() -> bool:
+        return flags.is_undecided and _is_unused(config.data_dir)
+
+    while True:
+        await trio.sleep(backoff.failed())
+        peers = await trio.to_thread.run_sync(read, abandon_on_cancel=True)  # type: ignore[call-arg]
+        if peers.links or peers.swarm_links or not is_undecided():
+            return False
+        try:
+            if await _is_public(peers, config):
+                return is_undecided()
+        except NotAdmittedError:
+            if is_undecided():
+                raise
+
+
+def enter_found_swarm(config: NodeConfig, flags: JoinFlags) -> NodeConfig:
+    """Prepares the stopped node that `wait_for_public_swarm` was true for, to run again."""
+    with closing(DataDir(config.data_dir)) as data:
+        data.open()
+        if not (flags.is_undecided and _is_unused(data.path)):  # it was used while it stopped
+            return replace(config, community=flags.link)
+        _enter_public(data.path)
+    flags.set_public(True)
+    return replace(config, public=True)
+
+
+async def _is_public(peers: Bootstrap, config: NodeConfig) -> bool:
+    me = _own_id(config.data_dir)
+    others = tuple(addr for addr in peers.addrs if parse(addr).peer_id != me)
+    return await accepts_strangers(replace(peers, addrs=others), config.kad_protocol)
 
 
 def _leave_community(config: NodeConfig, flags: JoinFlags) -> None:
@@ -110,28 +174,35 @@ def _enter_public(directory: Path) -> None:
     if private_swarm.read_key(directory) is not None:
         if has_stored(directory):
             raise stored_data_error(directory, "strangers")
-        forget_contacts(directory)
+        if known_members(directory):
+            forget_contacts(directory)
         private_swarm.delete_key(directory)
 
 
-def _has_public_peers(directory: Path, config: NodeConfig, flags: JoinFlags) -> bool:
-    """Whether bare addresses stand for a public swarm, and not for members of the node's own."""
-    if "bootstrap" in flags.recalled:
+def _follows_addresses(directory: Path, config: NodeConfig, flags: JoinFlags) -> bool:
+    """Whether bare addresses may stand for a public swarm, or only for members of its own."""
+    others = {parse(addr).peer_id for addr in config.bootstrap} - {_own_id(directory)}
+    if not (others or config.hivemind_swarms or config.bootstrap_unread):
         return False
-    me = identity.load_or_create(directory / "identity").peer_id
-    others = {parse(addr).peer_id for addr in config.bootstrap} - {me}
-    has_key = private_swarm.read_key(directory) is not None
-    is_undecided = config.bootstrap_unread and not has_key  # an unread list may have its link
-    if not (others or config.hivemind_swarms or is_undecided):
-        return False
-    if not flags.sources and has_key:
+    if not flags.sources and private_swarm.read_key(directory) is not None:
         return False  # the default list has gained peers since the node's first run
-    members = {member.peer_id for member in known_members(directory)}
-    if not (members or has_stored(directory)):
+    if _is_unused(directory):
         return True
-    if others and others.isdisjoint(members):
+    members = {member.peer_id for member in known_members(directory)}
+    if others and others.isdisjoint(members) and "bootstrap" not in flags.recalled:
         logger.warning(
             "this node stays in its private swarm, so it reaches these bootstrap peers only if "
             "they are members: for a public swarm, start a node with its own --data-dir"
         )
     return False
+
+
+def _is_unused(directory: Path) -> bool:
+    """Whether the node has no members, no data, and no link but the one that it made at first."""
+    key = private_swarm.read_key(directory)
+    has_other_link = key is not None and not key.created_at_ms
+    return not (has_other_link or known_members(directory) or has_stored(directory))
+
+
+def _own_id(directory: Path) -> str:
+    return identity.load_or_create(directory / "identity").peer_id

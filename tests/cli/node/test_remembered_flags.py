@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import click
 import pytest
@@ -18,7 +19,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.owned_files import find_owned_files
 from p2pnet.bootstrap.link import Link
 from p2pnet.cli import cli
-from p2pnet.cli.node import saved_flags
+from p2pnet.cli.node import saved_flags, swarm_choice
 from p2pnet.cli.node.join_output import JoinOutput
 from p2pnet.errors import P2PNetError
 from p2pnet.node.node_config import NodeConfig, NodeInfo
@@ -72,6 +73,7 @@ def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("P2PNET_DATA_DIR", str(tmp_path))
     monkeypatch.setattr(join_module, "_run", run)
+    monkeypatch.setattr(swarm_choice, "accepts_strangers", AsyncMock(return_value=True))
     # These would change the process that runs the tests.
     monkeypatch.setattr(join_module, "begin_log", lambda *_: None)
     monkeypatch.setattr(system, "share_heap", lambda: None)

@@ -15,12 +15,13 @@ from p2pnet.base.owned_files import find_owned_files
 from p2pnet.bootstrap import remote, sources
 from p2pnet.bootstrap.link import Link, SwarmLink
 from p2pnet.cli import cli
-from p2pnet.cli.node import saved_flags
+from p2pnet.cli.node import saved_flags, swarm_choice
 from p2pnet.cli.node.join_flags import JoinFlags
 from p2pnet.errors import LocalError, UnreachableError, UsageError
 from p2pnet.gossip.snapshot import KnownMember, serialise
 from p2pnet.gossip.statements import Versions, build_member_record
 from p2pnet.net import identity
+from p2pnet.net.network import NotAdmittedError
 from p2pnet.node import private_swarm
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.platforms import system
@@ -39,7 +40,23 @@ Join = Callable[..., str]
 
 
 @pytest.fixture
-def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
+def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, bool]:
+    """Whether the peer at an address accepts strangers. One that is not listed is off."""
+    answers = {BOBS: False, EVES: True}
+
+    async def accepts_strangers(peers: sources.Bootstrap, *_: object) -> bool:
+        await trio.lowlevel.checkpoint()
+        given = [answers[addr] for addr in peers.addrs if addr in answers]
+        if given and not any(given):
+            raise NotAdmittedError("this swarm is private")
+        return bool(given)
+
+    monkeypatch.setattr(swarm_choice, "accepts_strangers", accepts_strangers)
+    return answers
+
+
+@pytest.fixture
+def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: dict[str, bool]) -> Join:
     """Runs `join` with a fake node. Returns its swarm's secret, PUBLIC, or "" if it has no link."""
     outcomes: list[str] = []
 
@@ -119,6 +136,31 @@ def test_an_unused_node_becomes_public_until_that_is_forgotten(
     assert join() == PUBLIC
     assert join("--forget", "public") == join() != PUBLIC
     assert not (tmp_path / "peers").exists()
+
+
+def test_a_private_swarms_refusal_stores_nothing(join: Join, tmp_path: Path) -> None:
+    with pytest.raises(NotAdmittedError):
+        join("--bootstrap", BOBS)
+    assert not saved_flags.read(tmp_path)
+    assert join() != PUBLIC
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_node_is_private_until_a_public_swarm_answers(
+    join: Join, tmp_path: Path, answers: dict[str, bool], is_used: bool
+) -> None:
+    del answers[EVES]
+    secret = join("--bootstrap", EVES)
+    assert join() == secret != PUBLIC
+    if is_used:
+        store_data(tmp_path)
+    answers[EVES] = True
+    assert join() == (secret if is_used else PUBLIC)
+
+
+def test_a_node_with_a_link_takes_addresses_for_its_members(join: Join) -> None:
+    join(LINK.written())
+    assert join() == join("--bootstrap", BOBS) == join("--bootstrap", EVES) == LINK.secret
 
 
 def test_addresses_in_the_default_list_move_no_node_that_has_run(

@@ -12,6 +12,7 @@ from swarm import START_S, Node, Swarm, until
 import p2pnet
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.link import parse_any_link
+from p2pnet.cli.node import saved_flags
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.snapshot import KnownMember, parse, serialise
 from p2pnet.gossip.statements import Versions, build_member_record
@@ -56,13 +57,35 @@ def test_a_caller_without_the_link_is_told_what_to_ask_for(tmp_path: Path) -> No
         assert "this swarm is private: ask a member for the link" in refusal
         assert "annie" not in refusal
         assert not answers_grpc(ann)
-        eve = swarm.join("--bootstrap", ann.addr, *ROUTER)
-        until(lambda: "this swarm is private" in eve.process.err, START_S, "she is told")
-        assert (ann.alive(), eve.alive()) == ([ann.peer_id], [eve.peer_id])
+        eves = tmp_path / "eve"
+        refusal = swarm.cli("join", "--bootstrap", ann.addr, "--data-dir", str(eves)).sentence()
+        assert "this swarm is private: ask a member for the link" in refusal
+        assert not (eves / "join.json").exists()
+        assert ann.alive() == [ann.peer_id]
 
         assert answers_grpc(ann, ann.link)
         with p2pnet.Client(ann.link, data_dir=tmp_path / "bob") as bob:
             assert bob.submit(DIGITS).locate()
+
+
+@pytest.mark.parametrize("is_public", [True, False])
+def test_a_node_is_private_until_its_bootstrap_peer_answers(
+    tmp_path: Path, is_public: bool
+) -> None:
+    with Swarm(tmp_path) as swarm:
+        ann = swarm.join(*ROUTER, *(["--public"] if is_public else []))
+        ann.leave()
+        bob = swarm.join("--bootstrap", ann.addr, *ROUTER)
+        assert not bob.ready["public"]
+        swarm.join(data_dir=ann.data_dir)
+        if is_public:
+            again = bob.process.next_event("ready")
+            assert (again["public"], again["link"]) == (True, bob.addr)
+            until(lambda: len(swarm.nodes[-1].alive()) == 2, START_S, "they meet")
+        else:
+            assert bob.process.popen.wait(START_S) == 1
+            assert "this swarm is private: ask a member for the link" in bob.process.err
+        assert ("public" in saved_flags.read(bob.data_dir)) == is_public
 
 
 def test_a_stale_peer_id_is_an_error_with_its_cause(tmp_path: Path) -> None:

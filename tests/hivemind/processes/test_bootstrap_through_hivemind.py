@@ -139,7 +139,7 @@ def test_a_node_starts_while_the_swarm_is_down_and_joins_when_it_is_up(
     [addr] = gateway.addrs
     assert gateway.stop() == 0, gateway.process.describe()
     with world.fork_lookups():
-        second = world.swarm.join("--bootstrap", f"hivemind:{addr}#lab")
+        second = world.swarm.join("--public", "--bootstrap", f"hivemind:{addr}#lab")
         until(lambda: "this node keeps trying" in second.process.err, START_S, "it says so")
         assert f"{addr}: connection refused; this node keeps trying" in second.process.err
         assert second.alive() == [second.peer_id]
@@ -180,7 +180,7 @@ def test_a_stopping_node_ends_its_lookup(
 ) -> None:
     mine = Family(f"{world.swarm.env[MARK]}mine.")
     monkeypatch.setitem(world.swarm.env, MARK, mine.mark)
-    node = world.swarm.join("--bootstrap", f"hivemind:{silent}")
+    node = world.swarm.join("--public", "--bootstrap", f"hivemind:{silent}")
     until(mine.daemons, START_S, "the Go daemon runs")
     node.leave()
     until(lambda: not mine.pids(), STOP_S, "its processes end")
