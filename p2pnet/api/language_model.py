@@ -37,6 +37,7 @@ from p2pnet.training.tasks.input_rows import questions_in
 from p2pnet.vnode.inference.sampling import Sampling
 
 if TYPE_CHECKING:
+    from p2pnet.client.inference.routing import InferenceRouter
     from p2pnet.data.labels import Names
     from p2pnet.data.token_samples import TokenSamples
     from p2pnet.language.generation.draft_model import DraftModel
@@ -213,6 +214,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
 
     async def _score_whole_replies(
         self,
+        router: InferenceRouter,
         names: Names,
         step: int,
         samples: TokenSamples,
@@ -222,7 +224,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.training.tasks.reply_evaluation import score_whole_replies
         from p2pnet.training.tasks.task_model import TaskModel
 
-        model = TaskModel(await self._evaluation_router(), await self.tokenizer(), names, step)
+        model = TaskModel(router, await self.tokenizer(), names, step)
         return await score_whole_replies(model, samples, verbatim, mistakes)
 
     async def _last_step(self) -> int:

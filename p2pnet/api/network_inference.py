@@ -198,7 +198,7 @@ class NetworkInference(NetworkBase):
             figures |= errors.figures(score)
             if errors.verbatim and graph.tokenizer and (samples := samples_of(x, y)):
                 figures |= await self._score_whole_replies(
-                    names, step, samples, errors.verbatim, mistakes
+                    router, names, step, samples, errors.verbatim, mistakes
                 )
         if (release := self.info.release) is not None:
             score.step = release.step  # the release's own network is always at step 0
@@ -207,6 +207,7 @@ class NetworkInference(NetworkBase):
 
     async def _score_whole_replies(
         self,
+        router: InferenceRouter,
         names: Names,
         step: int,
         samples: TokenSamples,
