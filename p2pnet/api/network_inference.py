@@ -43,8 +43,8 @@ class NetworkInference(NetworkBase):
     def local(self) -> Self:
         """Returns this network for inputs that must never leave this machine.
 
-        Calling it, and its `chat`, `generate` and `infer`, use only your own node. They raise
-        ResourceError while that cannot run the network. Training is not affected.
+        Calling it, and its `chat`, `generate`, `infer` and `evaluate`, use only your own node. They
+        raise ResourceError while that cannot run the network. Training is not affected.
         """
         if self._original is not None:
             return self
@@ -62,7 +62,7 @@ class NetworkInference(NetworkBase):
         return self._cached_router
 
     async def _evaluation_router(self) -> InferenceRouter:
-        """Returns the sender of evaluations, whose data may go to any host, as in training.
+        """Returns the sender of a job's or community's data, which may go to any of its hosts.
 
         The first call verifies a release's weights.
         """
@@ -147,6 +147,8 @@ class NetworkInference(NetworkBase):
     ) -> dict[str, Any]:
         """Evaluates the network on data. Returns the dict that `p2pnet evaluate --json` prints.
 
+        The data goes only where your prompts may go; see `who_answers`.
+
         Args:
             data: samples and targets, in any form that `train` accepts.
             reward, reply_length: as for `train`: score greedy replies to the data's prompts.
@@ -156,8 +158,10 @@ class NetworkInference(NetworkBase):
         Raises:
             UsageError: the data does not fit the network.
             UnreachableError: the network's hosts do not answer.
+            ResourceError: prompts must stay on this machine, which cannot run the network now.
         """
-        return await self._evaluate(data, reward, reply_length, mistakes, progress)
+        router = await self._router()
+        return await self._evaluate(data, reward, reply_length, mistakes, progress, router=router)
 
     async def _evaluate(
         self,
@@ -167,6 +171,7 @@ class NetworkInference(NetworkBase):
         mistakes: int = 0,
         progress: Callable[[int, int], object] = lambda done, total: None,
         losses: SampleLosses | None = None,
+        router: InferenceRouter | None = None,
     ) -> dict[str, Any]:
         from p2pnet.training.objective_validation import validate
         from p2pnet.training.reward_evaluation import score_replies
@@ -175,7 +180,7 @@ class NetworkInference(NetworkBase):
         data = await recognize(data, self._data, held_out=True)
         if not terms.kind and isinstance(data, TrainingData) and data.objective.reference_log_odds:
             terms = data.objective  # the validation pairs of a DPO job, with its reference
-        router = await self._evaluation_router()
+        router = router or await self._evaluation_router()
         step = await self._steps.finish() or int((await self.status()).committed_step)
         graph = await self.graph()
         x, y = await self._held_out(data, terms)

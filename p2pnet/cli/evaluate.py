@@ -57,8 +57,8 @@ def evaluate(
 ) -> None:
     """Evaluate a network's last commit on held-out data, or against another model.
 
-    The network's hosts compute the outputs; for a language model also the loss of each token. On
-    a table or on conversations, it also gives the share of whole replies that are right.
+    The data goes only where your prompts may go, as chosen by `chat --local` or `--no-local`. On a
+    table or on conversations, it also gives the share of whole replies that are right.
 
     \b
     JSON: {"step", "samples", "loss", "accuracy", "perplexity", "mean_absolute_error",
@@ -102,10 +102,14 @@ def evaluate(
     if reward and confusion:
         raise UsageError("--reward scores texts, which have no classes: leave out --confusion")
     data = TrainingData(refs, max_length=max_length, held_out=True)
-    with common.connect() as client, ProgressBar("evaluating") as bar:
-        found = client.network(name).evaluate(
-            data, reward=reward, reply_length=reply_length, progress=bar.show
-        )
+    with common.connect() as client:
+        network = client.network(name)
+        if where := network.who_answers():
+            click.echo(where, err=True)
+        with ProgressBar("evaluating") as bar:
+            found = network.evaluate(
+                data, reward=reward, reply_length=reply_length, progress=bar.show
+            )
     if confusion and not found["confusion"]:
         raise UsageError(
             f"{name} is not a classifier of up to 1,000 classes: leave out --confusion"

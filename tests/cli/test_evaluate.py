@@ -29,6 +29,9 @@ class Answers:
     def network(self, name: str) -> Answers:
         return self
 
+    def who_answers(self) -> str:
+        return ""
+
     def evaluate(self, data: Any, progress: Any, **options: Any) -> dict[str, Any]:
         return FOUND
 
