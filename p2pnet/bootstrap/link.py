@@ -9,7 +9,8 @@ the argument that they refuse. A link has no character that a shell interprets.
 The link of an invitation with seats ends in /invitation/SECRET/needs-0.4-or-newer/CHECKSUM. Every
 link of a private community has /private after its addresses, and needs the same version.
 
-A private swarm's link ends in /swarm/SECRET/needs-0.7-or-newer/CHECKSUM.
+A private swarm's link ends in /swarm/SECRET/needs-0.7-or-newer/CHECKSUM, and one that replaces
+another in /swarm/SECRET/generation/NUMBER/needs-0.8-or-newer/CHECKSUM.
 """
 
 from __future__ import annotations
@@ -40,6 +41,9 @@ _INVITATION = "/invitation/"
 _PRIVATE = "/private"
 _SWARM_VERSION = "0.7"
 _SWARM = "/swarm/"
+_GENERATION_VERSION = "0.8"
+_GENERATION = "/generation/"
+_NUMBER = re.compile("[1-9][0-9]{0,17}")
 _SECRET = re.compile(f"[0-9a-f]{{{2 * INVITATION_SECRET_BYTES}}}")
 _LINK_CHARS_MAX = 8192
 _LINK = re.compile(
@@ -99,19 +103,24 @@ class SwarmLink:
 
     Attributes:
         hints: TCP multiaddrs with /p2p/.
+        generation: higher than that of the link that it replaces.
     """
 
     swarm_id: str
     hints: tuple[str, ...]
     secret: str = field(repr=False)
+    generation: int = 0
 
     def written(self) -> str:
         """Writes the link, which includes its secret."""
-        return _write(self.swarm_id, self.hints, _SWARM + self.secret, _SWARM_VERSION)
+        admission, version = _SWARM + self.secret, _SWARM_VERSION
+        if self.generation:
+            admission, version = f"{admission}{_GENERATION}{self.generation}", _GENERATION_VERSION
+        return _write(self.swarm_id, self.hints, admission, version)
 
     def key(self) -> SwarmKey:
         """The key of a node that knows the swarm only by this link."""
-        return SwarmKey(swarm_id=self.swarm_id, secret=self.secret)
+        return SwarmKey(swarm_id=self.swarm_id, secret=self.secret, generation=self.generation)
 
     @property
     def peer_ids(self) -> list[str]:
@@ -160,11 +169,9 @@ def parse_any_link(text: str) -> Link | SwarmLink:
     if found is None or _checksum(found["body"]) != found["checksum"]:
         raise MalformedError("this link is truncated or mistyped: copy all of it once more")
     written, secret = found["hints"] or "", ""
-    if found["version"] == _SWARM_VERSION:
-        written, _, secret = written.rpartition(_SWARM)
-        if not _SECRET.fullmatch(secret) or DNSADDR in written:
-            raise MalformedError("this link is invalid: ask a member for another")
-        return SwarmLink(found["id"], _parse_hints(written), secret)
+    if found["version"] in (_SWARM_VERSION, _GENERATION_VERSION):
+        has_generation = found["version"] == _GENERATION_VERSION
+        return _parse_swarm_link(found["id"], written, has_generation=has_generation)
     if found["version"] not in (_VERSION, _INVITATION_VERSION):
         raise MalformedError(f"this link needs p2pnet {found['version']} or newer: update this one")
     is_newer = found["version"] == _INVITATION_VERSION
@@ -175,6 +182,15 @@ def parse_any_link(text: str) -> Link | SwarmLink:
     if is_closed := is_newer and written.endswith(_PRIVATE):
         written = written.removesuffix(_PRIVATE)
     return Link(found["id"], _parse_hints(written), secret, is_private=is_closed)
+
+
+def _parse_swarm_link(swarm_id: str, written: str, *, has_generation: bool) -> SwarmLink:
+    written, _, admission = written.rpartition(_SWARM)
+    secret, _, number = admission.partition(_GENERATION) if has_generation else (admission, "", "0")
+    is_valid = _SECRET.fullmatch(secret) and (not has_generation or _NUMBER.fullmatch(number))
+    if not is_valid or DNSADDR in written:
+        raise MalformedError("this link is invalid: ask a member for another")
+    return SwarmLink(swarm_id, _parse_hints(written), secret, int(number))
 
 
 def _parse_hints(written: str) -> tuple[str, ...]:

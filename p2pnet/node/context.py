@@ -127,7 +127,7 @@ class NodeContext:
             credentials=config.credentials,
             also=() if holders is None else (holders.keypair,),
         )
-        self.peers = NodePeers(keypair.peer_id, self.dialer)
+        self.peers = NodePeers(keypair.peer_id, self.dialer, self.shuts_out)
         self.gate = CommunityGate(keypair.peer_id, self.policy, self.peers.credentials_of)
 
     def policy(self) -> Policy:
@@ -136,6 +136,11 @@ class NodeContext:
         if self.config.public and isinstance(policy, SwarmPolicy):
             return SwarmPolicy(policy.why_unlisted, is_private=False)
         return policy
+
+    def shuts_out(self, peer_id: str) -> bool:
+        """Whether a member must get nothing more, since the link was replaced. Thread-safe."""
+        swarm = self.private_swarm
+        return swarm is not None and swarm.holders.shuts_out(peer_id)
 
     @cached_property
     def seats(self) -> ReplicatedSeats:

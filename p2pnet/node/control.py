@@ -37,6 +37,7 @@ from p2pnet.node.nat.connectivity import Connectivity
 from p2pnet.node.roles import Roles, Services
 from p2pnet.records.keyspace import cid_of, name_key, network_key, vnode_key
 from p2pnet.records.record import OpenRecord
+from p2pnet.records.swarm_key import LACKS_LINK
 from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
 from p2pnet.v1 import control_pb2 as pb
 
@@ -132,7 +133,7 @@ class Control:
 
     async def _peer(self, request: pb.PeerRequest, caller: Caller) -> pb.PeerReply:
         member_record = self.node.gossip.member_record_of(request.peer_id)
-        if member_record is None:
+        if member_record is None or self.node.shuts_out(request.peer_id):
             return pb.PeerReply()
         swarm = self.node.private_swarm
         secret = "" if swarm is None else swarm.holders.key.secret
@@ -157,13 +158,15 @@ class Control:
                 )
             return pb.SwarmLinkReply()
         if request.replace:
-            swarm.replace()
+            swarm.replace(request.keep)
         elif request.link and isinstance(link := parse_any_link(request.link), SwarmLink):
             swarm.follow(link)
             self.node.discovery.joining.start_from(link.hints)
-        for peer_id in self.node.network.connected():
-            if not swarm.holders.admits(peer_id):
-                await self.node.network.drop(peer_id)
+        if swarm.lacks_link:
+            raise UsageError(LACKS_LINK)
+        if request.WhichOneof("change"):
+            live = (member for member in self.node.gossip.members() if member.state.live)
+            await swarm.announce({each.peer_id: each.member_record.addrs for each in live})
         return pb.SwarmLinkReply(link=swarm.link().written())
 
     async def _find_network(

@@ -172,6 +172,8 @@ class NodeInfo:
     policy: Policy = SWARM_POLICY
     swarm_link: SwarmLink | None = None
     """The link of its private swarm, if it is in one."""
+    lacks_link: bool = False
+    """Whether that link admits to no other node, since the swarm's has been replaced."""
     known_members: Sequence[str] = ()
     """The names of that swarm's members from before links, which need none."""
 
@@ -191,8 +193,8 @@ class NodeListener:
     def community_link_changed(self, link: Link) -> None:
         """Its community has become private, or is being founded, which ResourceError prevents."""
 
-    def swarm_link_changed(self, link: SwarmLink) -> None:
-        """The link of the node's private swarm has been replaced."""
+    def swarm_link_changed(self, link: SwarmLink | None) -> None:
+        """The link of the node's private swarm has been replaced; None: it lacks the new one."""
 
     def seat_changed(self, state: str, text: str) -> None:
         """`text` says whether the node has a seat of its invitation. Called after `ready`."""

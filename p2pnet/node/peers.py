@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 
 from google.protobuf.message import Message
@@ -20,15 +20,20 @@ from p2pnet.v1 import Asks, ReplyT
 class NodePeers:
     """Calls members by peer id. `update` runs on trio, everything else on the gRPC thread.
 
+    Args:
+        shuts_out: whether a member must not be called, even if it is alive.
+
     Attributes:
         members: an immutable snapshot of the membership, which `update` replaces.
         own_relay: the gRPC target on this machine of the node's own relay; "" if it has none.
     """
 
-    def __init__(self, me: str, dialer: Dialer) -> None:
+    def __init__(
+        self, me: str, dialer: Dialer, shuts_out: Callable[[str], bool] = lambda peer_id: False
+    ) -> None:
         self.members: Sequence[Member] = ()
         self.own_relay = ""
-        self._me, self._dialer = me, dialer
+        self._me, self._dialer, self._shuts_out = me, dialer, shuts_out
         self._contacts: Mapping[str, PeerContact] = {}
         self._credentials: Mapping[str, Sequence[bytes]] = {}
         self._local: dict[str, Method] = {}
@@ -74,7 +79,7 @@ class NodePeers:
     def contact(self, peer_id: str) -> PeerContact:
         """Returns the addresses of a live member; raises UnreachableError for any other peer."""
         contact = self._contacts.get(peer_id)
-        if contact is None:
+        if contact is None or self._shuts_out(peer_id):
             raise UnreachableError(f"peer {short(peer_id)} is not a live member")
         return contact
 

@@ -237,6 +237,7 @@ class PNode:
             urls=node.urls,
             policy=node.policy(),
             swarm_link=None if node.private_swarm is None else node.private_swarm.link(),
+            lacks_link=node.private_swarm is not None and node.private_swarm.lacks_link,
             known_members=self._known_members(),
         )
         self._listener.ready(info)
@@ -286,7 +287,7 @@ class PNode:
     def _link_changed(self, swarm: PrivateSwarm) -> None:
         self._node.dialer.also = (swarm.holders.keypair,)
         self._node.discovery.restart_lan()
-        self._listener.swarm_link_changed(swarm.link())
+        self._listener.swarm_link_changed(None if swarm.lacks_link else swarm.link())
 
     def _known_members(self) -> list[str]:
         swarm = self._node.private_swarm

@@ -61,6 +61,7 @@ async def test_user_reaches_its_own_node_without_a_relay() -> None:
     gossip = SimpleNamespace(member_record_of=lambda peer_id: member_record)
     record = SimpleNamespace(own_targets=lambda: [own])
     node = SimpleNamespace(gossip=gossip, keypair=KEY, record=record, private_swarm=None)
+    node.shuts_out = lambda peer_id: False
     control: Any = SimpleNamespace(node=node, connectivity=None)
     reply = await Control._peer(control, PeerRequest(peer_id=KEY.peer_id), control)
     assert MemberRecord.FromString(reply.member_record.payload).grpc_targets == [own]

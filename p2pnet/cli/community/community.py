@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -11,8 +12,10 @@ from typing import Any
 import click
 
 from p2pnet.base.clock import date_text
+from p2pnet.base.keys import short
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import parse_duration
+from p2pnet.cli import still_working
 from p2pnet.cli.community.invitations import (
     ask_as_governor,
     ban,
@@ -151,8 +154,13 @@ def show(common: CommonOptions) -> None:
 )  # fmt: skip
 @click.option(
     "--replace", is_flag=True,
-    help="In a private swarm: make a new link, as after a leak. This node then refuses the old "
-    "one, and each other machine must run `p2pnet join` with the new one.",
+    help="In a private swarm: make a new link, as after a leak. Members stop using the old one. "
+    "Those that you keep get the new one by themselves; others must run `p2pnet join` with it.",
+)  # fmt: skip
+@click.option(
+    "--keep", multiple=True, metavar="MEMBER",
+    help="With --replace: the name or peer id of a member that stays; repeatable. Default: in a "
+    "terminal, ask about each member; otherwise none.",
 )  # fmt: skip
 @_dnsaddr_option
 @client_options
@@ -162,6 +170,7 @@ def invite(
     valid_s: float | None,
     registered: bool,
     replace: bool,
+    keep: tuple[str, ...],
     dnsaddr: tuple[str, ...],
     common: CommonOptions,
 ) -> None:
@@ -185,7 +194,11 @@ def invite(
     if replace:
         if machines or name or registered or valid_s is not None or dnsaddr:
             raise click.UsageError("--replace is for a swarm, and the other flags for a community")
-        row = common.ask(invite_to_swarm, True)
+        if not (keep or common.as_json) and sys.stdin.isatty():
+            keep = tuple(_ask_whom_to_keep(common))
+        row = common.ask(invite_to_swarm, True, keep)
+    elif keep:
+        raise click.UsageError("--keep is for a new link: add --replace")
     elif machines is not None:
         row = ask_as_governor(
             common, invitations.create, machines, name, valid_s, dnsaddr, registered
@@ -203,11 +216,19 @@ def invite(
     _warn_beside_json(common, *_scope_text(row))
 
 
+def _ask_whom_to_keep(common: CommonOptions) -> Iterator[str]:
+    from p2pnet.client.swarm_invitation import members_to_keep
+
+    for peer_id, name in common.ask(members_to_keep).items():
+        if still_working.confirm(f"Keep {printable(name) or 'the member'} ({short(peer_id)})?"):
+            yield peer_id
+
+
 def _swarm_text(row: Mapping[str, Any], *, is_replaced: bool) -> Iterator[str]:
     from p2pnet.bootstrap.link import is_link
 
     if is_replaced:
-        yield "This node now refuses the old link. On every machine that is to stay, run:"
+        yield "This node now refuses the old link. Members that you have not kept must run:"
     else:
         yield "Others can join this swarm with:"
     arguments = [row["link"]] if is_link(row["link"]) else ["--bootstrap", row["link"]]

@@ -93,7 +93,7 @@ JSON, one object per line:
 {"event": "left"}
 
 `link` is what others join by: a private swarm's link, which has its secret, a public swarm's
-address, or a public community's link; null in a private community, which needs an invitation.
+address, or a public community's link; null in a private community, or if it was replaced.
 `new_network` is true if it started a new swarm. `service` and the URLs `api`, `dashboard` and
 `metrics` are null without their flags. `remembered` has the flags taken from the last run.
 `invitation` has public multiaddrs through which others can join. `community` is {"charter", "name"}

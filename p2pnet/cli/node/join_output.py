@@ -28,12 +28,14 @@ from p2pnet.node.hardware import offered_cores
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.node.torch_check import has_torch, why_cannot_compute
 from p2pnet.records.policy import Policy
+from p2pnet.records.swarm_key import LACKS_LINK
 
 logger = logging.getLogger(__name__)
 
 REPORT_END_S = 2.0
 NAMES_SHOWN = 20
 _BY_INVITATION = "A governor's `p2pnet invite` makes a link with the current addresses."
+_BY_NEW_LINK = "Others cannot join through this node until it has the swarm's new link."
 
 
 class JoinOutput(NodeListener):
@@ -62,6 +64,7 @@ class JoinOutput(NodeListener):
         self._service_link: Link | None = None  # of a community that --service has joined
         self._swarm_link: SwarmLink | None = None
         self._has_private_charter = False  # at the start
+        self._lacks_link = False
         self.closed = threading.Event()
         self._reporting = threading.Thread(target=self._report, name="p2pnet-report", daemon=True)
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
@@ -71,7 +74,9 @@ class JoinOutput(NodeListener):
     def ready(self, info: NodeInfo) -> None:
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
         still_working.stop()
-        self._swarm_link = info.swarm_link
+        self._swarm_link, self._lacks_link = info.swarm_link, info.lacks_link
+        if info.lacks_link:
+            logger.warning(LACKS_LINK)
         self._has_private_charter = bool(info.policy.community_id) and info.policy.is_private
         self._flags.remember(info.service["id"] if info.service else "")
         self.live.begin(info.socket, info.peer_id)
@@ -133,12 +138,16 @@ class JoinOutput(NodeListener):
 
     def community_link_changed(self, link: Link) -> None:
         self._flags.remember_community(link)
-        self._swarm_link = None
+        self._swarm_link, self._lacks_link = None, False
 
-    def swarm_link_changed(self, link: SwarmLink) -> None:
+    def swarm_link_changed(self, link: SwarmLink | None) -> None:
         """See `NodeListener`. Before the node is ready, no link has been printed."""
-        if self._held is None:
-            self._swarm_link = link
+        if self._held is not None:
+            return
+        self._swarm_link, self._lacks_link = link, link is None
+        if link is None:
+            logger.warning(LACKS_LINK)
+        else:
             lines = ["The swarm's link has changed.", *self._own_invitation(link.hints)]
             print_result({"event": "link", "link": link.written()}, self._as_json, lines)
 
@@ -247,6 +256,8 @@ class JoinOutput(NodeListener):
     def _own_invitation(self, addrs: Sequence[str]) -> list[str]:
         if self._needs_seat:
             return [_BY_INVITATION]
+        if self._lacks_link:
+            return [_BY_NEW_LINK]
         where = "On this local network, others" if _are_local(addrs) else "Others"
         return [f"{where} can join with:", *self._commands(addrs)]
 
@@ -268,7 +279,7 @@ class JoinOutput(NodeListener):
 
     def _link(self, addrs: Sequence[str]) -> str | None:
         """What admits another machine at these addresses, for JSON."""
-        if not addrs or self._needs_seat:
+        if not addrs or self._needs_seat or self._lacks_link:
             return None
         return self._written_link(addrs) or addrs[0]
 

@@ -150,7 +150,7 @@ def _enter_closed(directory: Path) -> None:
 def _enter_private(directory: Path, link: SwarmLink, *, is_default: bool) -> None:
     """`is_default` is for the default list's link, which moves no node that is in use."""
     former = private_swarm.read_key(directory) or private_swarm.new_key(directory)
-    key = after_link(former, link.swarm_id, link.secret, link.peer_ids)
+    key = after_link(former, link.key(), link.peer_ids)
     if key is None:
         if is_default and (has_stored(directory) or known_members(directory)):
             logger.warning(

@@ -273,6 +273,11 @@ def test_a_swarm_from_before_links_keeps_its_members(
     assert private_swarm.read_key(tmp_path).known_members == [BOB.peer_id]
 
 
+def test_an_older_link_does_not_displace_the_current_one(join: Join) -> None:
+    older, current = (SwarmLink(LINK.swarm_id, LINK.hints, f"{n + 2}" * 32, n) for n in (1, 2))
+    assert join(current.written()) == join(older.written()) == current.secret
+
+
 def test_a_replaced_link_shuts_out_the_members_from_before_links(
     join: Join, tmp_path: Path
 ) -> None:

@@ -122,6 +122,42 @@ def test_a_leaked_link_is_replaced_while_the_nodes_run(tmp_path: Path) -> None:
         assert sorted(hosts) == both
 
 
+def test_the_members_that_are_kept_follow_a_new_link(tmp_path: Path) -> None:
+    faq = tmp_path / "faq.csv"
+    faq.write_text("question,answer\nWhat is the door code?,It is 4711.\n")
+    with Swarm(tmp_path) as swarm:
+        ann = swarm.join(*ROUTER)
+        bob, away, left_out, eve = (
+            swarm.join(ann.link, "--name", name) for name in ("bob", "away", "dan", "dan")
+        )
+        swarm.wait_until_all_see_all()
+        away.leave()
+        replace = ("invite", "--replace", "--keep", "bob", "--keep")
+        assert "several other members" in swarm.cli(*replace, "dan", node=ann).sentence()
+        link = swarm.cli(*replace, "away", "--json", node=ann).json["link"]
+
+        def key_of(node: Node) -> object:
+            return parse_any_link(swarm.cli("invite", "--json", node=node).json["link"]).key()
+
+        assert ann.process.next_event("link")["link"] == link
+        assert key_of(bob) == parse_any_link(link).key()
+        assert "has been replaced" in swarm.cli("invite", node=left_out).sentence()
+        for name, node in (("kept", bob), ("apart", left_out)):
+            assert not answers_grpc(node, ann.link)
+            assert swarm.cli("data", "register", str(faq), "--name", name, node=node).rc == 0
+            assert "4711" in swarm.cli("data", "read", name, node=node).out
+        assert not [file for file in (eve.data_dir / "blobs").rglob("*") if file.is_file()]
+
+        ann.leave()
+        away = swarm.join(data_dir=away.data_dir)  # with the old link
+        both = sorted([bob.peer_id, away.peer_id])
+        until(lambda: sorted(bob.alive()) == sorted(away.alive()) == both, START_S, "it is back")
+        assert key_of(away) == key_of(bob)
+
+        left_out.leave()
+        assert swarm.join(data_dir=left_out.data_dir).ready["link"] is None
+
+
 def as_before_links(node: Node) -> None:
     """Turns a stopped node's data dir into one of protocol version 1."""
     (node.data_dir / "swarm").unlink()
