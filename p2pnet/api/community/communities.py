@@ -83,6 +83,7 @@ class CommunityMethods(GovernanceBase):
         valid_s: float | None = None,
         registered: bool = False,
         replace: bool = False,
+        keep: Sequence[str] = (),
     ) -> dict[str, Any]:
         """Returns a "link" by which machines join the community or swarm, as `p2pnet invite`.
 
@@ -95,7 +96,8 @@ class CommunityMethods(GovernanceBase):
             valid_s: with `machines`, for how long its seats can be taken; by default a week.
             registered: with `machines`, vouch for them, so that only a sample of their updates is
                 verified. If the charter does not allow that yet, this proposes it.
-            replace: in a private swarm, make a new link. The node then refuses the old one.
+            replace: in a private swarm, make a new link. Members stop using the old one.
+            keep: with `replace`, the names or peer ids of the members that get the new link.
 
         Raises:
             UsageError: an argument does not suit this community or swarm.
@@ -105,7 +107,9 @@ class CommunityMethods(GovernanceBase):
         if replace:
             if machines or name or registered or valid_s is not None or dns_names:
                 raise UsageError("replace is for a swarm, and the other arguments for a community")
-            work = invite_to_swarm(self.session, replace=True)
+            work = invite_to_swarm(self.session, replace=True, keep=as_list(keep))
+        elif keep:
+            raise UsageError("keep is for a new link: add replace=True")
         elif machines is not None:
             work = invitations.create(
                 self.session, self.owner(), machines, name, valid_s, dns_names, registered
