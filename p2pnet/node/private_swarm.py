@@ -25,6 +25,7 @@ from p2pnet.bootstrap.link import ADDRS_CHOSEN, INVITATION_SECRET_BYTES, SwarmLi
 from p2pnet.errors import (
     LocalError,
     MalformedError,
+    NewerError,
     P2PNetError,
     ResourceError,
     UsageError,
@@ -55,9 +56,25 @@ def read_key(directory: Path) -> SwarmKey | None:
     except LocalError as error:
         raise unusable(
             path, error,
-            f"cannot use {path} ({error}): restore it from a backup, or delete it and start a "
-            "new private swarm",
+            f"cannot use {path} ({error}): run `p2pnet join` with the link that `p2pnet invite` "
+            "prints on another member, or delete the file if the swarm has no other",
         ) from None  # fmt: skip
+
+
+def has_lost_key(directory: Path) -> bool:
+    """Whether the key of a node that was not public is damaged, or gone although it had members.
+
+    Raises:
+        LocalError: the file cannot be read, but may be intact.
+    """
+    try:
+        if _FORMAT.read(directory / KEY_FILE) is not None:
+            return False
+    except (NewerError, ResourceError) as error:
+        raise unusable(directory / KEY_FILE, error, str(error)) from None
+    except LocalError:
+        return True
+    return any(each.versions.max >= _FIRST_VERSION_WITH_LINKS for each in known_members(directory))
 
 
 def write_key(directory: Path, key: SwarmKey) -> None:

@@ -75,6 +75,8 @@ def choose_swarm(config: NodeConfig, flags: JoinFlags) -> SwarmKind:
             _enter_closed(data.path)
             return SwarmKind.PRIVATE
         if link is not None:
+            if not flags.was_public and private_swarm.has_lost_key(data.path):
+                _restore_key(data.path, link)
             _enter_private(data.path, link, is_default=not flags.sources)
             return SwarmKind.PRIVATE
         peers = Bootstrap(config.bootstrap, hivemind_swarms=config.hivemind_swarms)
@@ -145,6 +147,20 @@ def _enter_closed(directory: Path) -> None:
         key = private_swarm.new_key(directory)
         key.ClearField("known_members")  # the list may shut some of them out
         private_swarm.write_key(directory, key)
+
+
+def _restore_key(directory: Path, link: SwarmLink) -> None:
+    """Without a key, only a member's address in the link shows that it is of the node's swarm."""
+    members = {member.peer_id for member in known_members(directory)}
+    if members.isdisjoint(link.peer_ids):
+        if has_stored(directory):
+            raise UsageError(
+                f"{directory} has lost its swarm's link, and this one names no member that it "
+                "knows: give the link that `p2pnet invite` prints on a machine that it has worked "
+                "with, or join with a new --data-dir"
+            )
+        forget_contacts(directory)
+    private_swarm.write_key(directory, link.key())
 
 
 def _enter_private(directory: Path, link: SwarmLink, *, is_default: bool) -> None:

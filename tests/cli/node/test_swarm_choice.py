@@ -16,6 +16,7 @@ from p2pnet.bootstrap import remote, sources
 from p2pnet.bootstrap.link import Link, SwarmLink
 from p2pnet.cli import cli
 from p2pnet.cli.node import saved_flags, swarm_choice
+from p2pnet.cli.node.former_swarm import has_stored
 from p2pnet.cli.node.join_flags import JoinFlags
 from p2pnet.errors import LocalError, UnreachableError, UsageError
 from p2pnet.gossip.snapshot import KnownMember, serialise
@@ -325,5 +326,20 @@ def test_a_member_restarts_with_its_former_swarms_link_in_its_configuration(
 def test_a_damaged_key_does_not_open_the_node(join: Join, tmp_path: Path) -> None:
     join(LINK.written())
     (tmp_path / "swarm").write_bytes(b"")
-    with pytest.raises(LocalError, match="restore it from a backup"):
+    with pytest.raises(LocalError, match="link that `p2pnet invite` prints"):
         join()
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_members_link_restores_a_lost_key(join: Join, tmp_path: Path, is_deleted: bool) -> None:
+    join(LINK.written())
+    store_data(tmp_path)
+    know_bob(tmp_path)
+    (tmp_path / "swarm").write_bytes(b"")
+    if is_deleted:
+        (tmp_path / "swarm").unlink()
+    with pytest.raises(UsageError, match="names no member that it knows") as refusal:
+        join(OTHER.written())
+    assert "purge" not in str(refusal.value)
+    assert join(LINK.written()) == join() == LINK.secret
+    assert has_stored(tmp_path)
