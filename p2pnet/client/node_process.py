@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-from p2pnet.platforms.processes import OWN_GROUP, ask_to_stop
+from p2pnet.platforms.processes import OWN_GROUP, ask_to_stop, close_in_forks
 
 P2PNET = (sys.executable, "-m", "p2pnet")
 
@@ -43,6 +43,8 @@ class NodeProcess:
             env=environment,
             **OWN_GROUP,  # Ctrl-C reaches only this process, which then stops the node
         )
+        assert self.process.stdin is not None
+        close_in_forks(self.process.stdin)
 
     @property
     def alive(self) -> bool:

@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from subprocess import DEVNULL
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import IO, TYPE_CHECKING, Any, TypeVar
+from weakref import WeakSet
 
 if TYPE_CHECKING:
     import asyncio
@@ -127,6 +128,26 @@ def ask_to_stop(node: subprocess.Popen[str]) -> None:
         node.stdin.close()
     else:
         node.terminate()
+
+
+def close_in_forks(pipe: IO[str]) -> None:
+    """Keeps forked children from holding a pipe open, so that it closes when this process ends."""
+    _unshared_pipes().add(pipe)
+
+
+@cache
+def _unshared_pipes() -> WeakSet[IO[str]]:
+    pipes = WeakSet[IO[str]]()
+
+    def release() -> None:
+        with open(os.devnull, "wb") as nothing:
+            for pipe in pipes:
+                if not pipe.closed:  # its descriptor stays valid, since the child may close it
+                    os.dup2(nothing.fileno(), pipe.fileno(), inheritable=False)
+
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=release)
+    return pipes
 
 
 def kill_group(leader: int) -> None:

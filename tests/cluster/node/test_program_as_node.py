@@ -11,10 +11,11 @@ from contextlib import aclosing, closing
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import trio
 from small_network import SMALL, batch, plain
-from swarm import LOOPBACK, Swarm, environment
+from swarm import LOOPBACK, START_S, Swarm, environment, until
 
 import p2pnet
 from p2pnet.base.datadir import DataDir
@@ -23,6 +24,14 @@ from p2pnet.errors import LocalError, UsageError
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "watch_vnode.py"
 ON_LOOPBACK: dict[str, Any] = {"listen": LOOPBACK, "no_lan": True, "no_port_mapping": True}
 WATCH_S = 120.0
+FORKING_PROGRAM = f"""
+import multiprocessing, signal, sys, p2pnet
+with p2pnet.Node(data_dir=sys.argv[1], memory=0, **{ON_LOOPBACK!r}):
+    worker = multiprocessing.get_context("fork").Process(target=signal.pause)
+    worker.start()
+    print(worker.pid, flush=True)
+    signal.pause()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -117,6 +126,27 @@ def test_ctrl_c_stops_the_node_and_a_second_node_is_refused(tmp_path: Path) -> N
     with pytest.raises(KeyboardInterrupt):
         interrupted()
     assert_stopped(tmp_path / "own")
+
+
+@pytest.mark.more
+def test_the_node_leaves_when_a_program_with_forked_workers_is_killed(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm:
+        program = swarm.start([sys.executable, "-c", FORKING_PROGRAM, str(tmp_path / "own")])
+        worker = psutil.Process(int(program.next_line()))
+        children = psutil.Process(program.popen.pid).children()
+        (node,) = (child for child in children if child != worker)
+
+        def has_left() -> bool:
+            try:
+                return node.status() == psutil.STATUS_ZOMBIE
+            except psutil.NoSuchProcess:
+                return True
+
+        try:
+            program.popen.kill()
+            until(has_left, START_S, "the node leaves")
+        finally:
+            worker.kill()
 
 
 @pytest.mark.more
