@@ -23,18 +23,18 @@ Message = Mapping[str, Any]
 _Model = TypeVar("_Model", bound="BaseModel")
 
 NOT_TEXT = Remark(SKIPPED, "the model reads only text, not images, audio or other content")
-_CALL = "function_call"  # ShareGPT's role for a message whose text is a tool call
-_ROLES = {
+CALL = "function_call"  # ShareGPT's role for a message whose text is a tool call
+ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human"), "user"),
     **dict.fromkeys(("assistant", "gpt", "model", "bot", "chatgpt", "ai"), "assistant"),
     **dict.fromkeys(("tool", "function", "observation", "ipython", "function_response"), "tool"),
-    **dict.fromkeys((_CALL, "tool_call"), _CALL),
+    **dict.fromkeys((CALL, "tool_call"), CALL),
 }
 _UNKNOWN_ROLE = Remark(SKIPPED, "a role is none of system, user, assistant and tool")
 _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
-_REASONING = ("reasoning_content", "reasoning", "thinking")
-_FLAGS = ("weight", "label", "train", "training", "loss", "loss_weight")
+REASONING = ("reasoning_content", "reasoning", "thinking")
+FLAGS = ("weight", "label", "train", "training", "loss", "loss_weight")
 _FLAG_VALUES = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 _JSON_MESSAGES = re.compile(r'\s*\[\s*\{\s*"role":\s*"(?:system|user|assistant)"')
 _PRINTED_MESSAGES = re.compile(r"(?=.*'role': '(?:user|assistant)')\[\{'.*\}\]", re.DOTALL)
@@ -86,8 +86,8 @@ def messages_in(key: str, value: Any, *, is_reply: bool) -> Any:
     first = found[0] if isinstance(found, list) and found else None
     if not isinstance(first, dict) or not first.keys() & {"content", "value", "tool_calls"}:
         return value
-    role = _ROLES.get(str(first.get("role") or first.get("from")).lower())
-    return found if role and (not is_reply or role in ("assistant", _CALL)) else value
+    role = ROLES.get(str(first.get("role") or first.get("from")).lower())
+    return found if role and (not is_reply or role in ("assistant", CALL)) else value
 
 
 def role_of(given: Any) -> str:
@@ -95,8 +95,8 @@ def role_of(given: Any) -> str:
     message = decoded(given)
     items = message.items() if isinstance(message, dict) else ()
     fields = {key.lower(): value for key, value in items}
-    role = _ROLES.get(str(fields.get("role") or fields.get("from")).strip().lower(), "")
-    return "assistant" if role == _CALL else role
+    role = ROLES.get(str(fields.get("role") or fields.get("from")).strip().lower(), "")
+    return "assistant" if role == CALL else role
 
 
 def read_tools(given: Any) -> list[Message]:
@@ -151,40 +151,41 @@ def _translated(given: Any) -> tuple[dict[str, Any], bool]:
     items = given.items() if isinstance(given, dict) else ()
     fields = {key.lower(): value for key, value in items if not is_null(value)}
     name = fields.get("role") or fields.get("from")
-    calls = decoded(fields.get("tool_calls") or fields.get(_CALL)) or []
+    calls = decoded(fields.get("tool_calls") or fields.get(CALL)) or []
     keys = {key.lower() for key, _ in items}
     if not isinstance(name, str) or not (calls or keys & {"content", "value"} or len(keys) == 1):
         raise UsageError(f"a message needs role and content, not {repr(given)[:60]}")
-    if (role := _ROLES.get(name.strip().lower())) is None:
+    if (role := ROLES.get(name.strip().lower())) is None:
         raise SkippedError(_UNKNOWN_ROLE)
     if any(fields.get(key) for key in ("images", "audio")):
         raise SkippedError(NOT_TEXT)
     content = fields.get("content", fields.get("value", fields.get("refusal", "")))
-    if role == _CALL:
+    if role == CALL:
         role, calls, content = "assistant", decoded(content), ""
-    elif role == "tool" and not isinstance(content, str) and not _is_parts(content):
+    elif role == "tool" and not isinstance(content, str) and not is_parts(content):
         content = json.dumps(content, ensure_ascii=False)
     content, reasoning = _content(content)
     message = {
         "role": role,
         "content": content,
-        "reasoning_content": next(filter(None, map(fields.get, _REASONING)), reasoning),
+        "reasoning_content": next(filter(None, map(fields.get, REASONING)), reasoning),
         "tool_calls": list(map(_call, calls if isinstance(calls, list) else [calls])),
         **{key: fields[key] for key in ("name", "tool_call_id") if key in fields},
     }
-    flags = {key: flag_of(fields[key]) for key in _FLAGS if key in fields}
+    flags = {key: flag_of(fields[key]) for key in FLAGS if key in fields}
     if flags.get("weight", True) is None:
         raise UsageError(f"a message's weight must be 0 or 1, not {repr(fields['weight'])[:60]}")
-    return message, False not in flags.values() and not _is_rated_down(fields)
+    return message, False not in flags.values() and not is_rated_down(fields)
 
 
-def _is_rated_down(message: Message) -> bool:
+def is_rated_down(message: Message) -> bool:
     """Whether it has a thumbs down in Open WebUI."""
     annotation = decoded(message.get("annotation"))
     return isinstance(annotation, dict) and annotation.get("rating") in (-1, "-1")
 
 
-def _is_parts(content: Any) -> bool:
+def is_parts(content: Any) -> bool:
+    """Whether a message's content is a list of typed parts."""
     return isinstance(content, list) and bool(content) and all(
         isinstance(part, dict) and "type" in part for part in content
     )  # fmt: skip
@@ -194,12 +195,12 @@ def _content(given: Any) -> tuple[str, str]:
     """A message's text, and the reasoning among its parts."""
     if isinstance(given, str) or given == []:
         return given or "", ""
-    if not _is_parts(given):
+    if not is_parts(given):
         raise UsageError(f"content must be text or a list of parts, not {repr(given)[:60]}")
     texts: list[str] = []
     reasoning: list[str] = []
     for part in given:
-        if (kind := part["type"]) not in (*_TEXT_PARTS, *_REASONING):
+        if (kind := part["type"]) not in (*_TEXT_PARTS, *REASONING):
             raise SkippedError(NOT_TEXT)
         text = next((part[key] for key in ("text", kind) if part.get(key) is not None), None)
         if not isinstance(text, str):

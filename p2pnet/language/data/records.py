@@ -59,19 +59,19 @@ _INSTRUCTIONS = (
     ("question", "answer"), ("question", "response"), ("query", "response"),
     ("prompt", "answer"), ("problem", "answer"),
 )  # fmt: skip
-_PREFERENCE = ("chosen", "rejected")
+PREFERENCE = ("chosen", "rejected")
 _EXERCISES = (
     ("problem", "solution"), ("question", "solution"), ("question", "answerkey"),
     ("input", "output"),
 )  # fmt: skip
-_FORMS = (*_CONVERSATIONS, COMPLETION, *_INSTRUCTIONS, _PREFERENCE, TEXT, *_EXERCISES)
+_FORMS = (*_CONVERSATIONS, COMPLETION, *_INSTRUCTIONS, PREFERENCE, TEXT, *_EXERCISES)
 _WINDOW_KEYS = ("tools", "functions", "chat_template_kwargs")  # read besides those of the form
 _OPENING_CHARS = 60  # two different answers rarely begin with more of the same text
 _MEDIA = ("image", "images", "video", "videos", "audio", "audios")
 FLAG_KEYS = ("label", "kto_tag", "weight")
 # Only these, flags and the columns of a question's options are stored on peers.
 READ_KEYS = frozenset((
-    *PROMPT_KEYS, *DETAIL_KEYS, *OPTION_KEYS, *ANSWER_KEYS, *_PREFERENCE, *TEXT, *_WINDOW_KEYS,
+    *PROMPT_KEYS, *DETAIL_KEYS, *OPTION_KEYS, *ANSWER_KEYS, *PREFERENCE, *TEXT, *_WINDOW_KEYS,
     *_MEDIA, "system", "system_prompt", "history", "documents", AMBIGUOUS_NUMBER, CHAT_TEMPLATE,
 ))  # fmt: skip
 _CORRECTION_KEY = re.compile(
@@ -170,12 +170,12 @@ def parse_record(
     row, keys = _parse_row(text, f"needs {NEEDED_KEYS}")
     row.pop(AMBIGUOUS_NUMBER, None)
     form = form_of(row) or form_of(keys)
-    if all(key in row for key in _PREFERENCE):
+    if all(key in row for key in PREFERENCE):
         has_reply = form in _CONVERSATIONS and _ends_with_reply(decoded(row.get(form[0])))
         if prefers_pair or not has_reply:
-            form = _PREFERENCE
-    elif prefers_pair and all(key in keys for key in _PREFERENCE):
-        form = _PREFERENCE
+            form = PREFERENCE
+    elif prefers_pair and all(key in keys for key in PREFERENCE):
+        form = PREFERENCE
     if not form:
         raise UsageError(
             f"it has {_listed(row)}, but needs {NEEDED_KEYS}; --columns and --label choose others"
@@ -183,11 +183,11 @@ def parse_record(
     if missing := [key for key in form if key not in row]:
         raise SkippedError(Remark(SKIPPED, f"{missing[0]} is null"))
     _check_trainable(row, is_text=form == TEXT)
-    if form == _PREFERENCE and not prompt_key(row):
+    if form == PREFERENCE and not prompt_key(row):
         # A null prompt is an empty one, and not one that the answers begin with.
         row |= {key: "" for key in PROMPT_KEYS if key in keys}
     try:
-        unread = _hide_from_windows(form, row) if for_windows and form != _PREFERENCE else {}
+        unread = _hide_from_windows(form, row) if for_windows and form != PREFERENCE else {}
         return _record(form, row), _unused(row | unread)
     except RecursionError:
         raise UsageError("it is nested too deeply") from None
@@ -199,7 +199,7 @@ def parse_problem(text: str) -> tuple[Problem, list[str]]:
     row, keys = _parse_row(text, needs)
     if not any(key in PROMPT_KEYS for key in keys):
         raise UsageError(f"it has {_listed(keys)}, but {needs}")
-    if all(key in row for key in _PREFERENCE):
+    if all(key in row for key in PREFERENCE):
         raise OtherObjectiveError("it is a preference pair: train with --objective dpo")
     _check_trainable(row)
     try:
@@ -272,7 +272,7 @@ def fields_of(text: str) -> list[tuple[str, str]]:
     except (UsageError, SkippedError) as error:
         return [("invalid" if isinstance(error, UsageError) else "skipped", text)]
     if isinstance(record, Preference):
-        sides = zip(_PREFERENCE, map(record_fields, record), strict=True)
+        sides = zip(PREFERENCE, map(record_fields, record), strict=True)
         read = [(f"{side} {label}", value) for side, fields in sides for label, value in fields]
     else:
         read = record_fields(record)
@@ -315,7 +315,7 @@ def _record(form: tuple[str, ...], row: dict[str, Any]) -> Record:
         turns = message_list(row.pop(form[0]))
         check_messages(row, turns)
         return _conversation(row, [], turns)
-    if form == _PREFERENCE:
+    if form == PREFERENCE:
         return _preference(row)
     before, after = form
     needs_template = _needs_template(row)
@@ -340,15 +340,15 @@ def _needs_template(row: dict[str, Any]) -> bool:
 
 
 def _preference(row: dict[str, Any]) -> Preference:
-    for side in _PREFERENCE:
+    for side in PREFERENCE:
         single = decoded(row[side])  # LlamaFactory has one message, without a list
         is_message = isinstance(single, dict) and role_of(single) == "assistant"
         row[side] = [single] if is_message else messages_in(side, row[side], is_reply=False)
     key, needs_template = prompt_key(row), _needs_template(row)
-    are_texts = not any(isinstance(row[side], list) for side in _PREFERENCE)
+    are_texts = not any(isinstance(row[side], list) for side in PREFERENCE)
     if are_texts and not key and not needs_template:
         return _with_implicit_prompt(row)
-    chosen, rejected = (_take_reply(row, side) for side in _PREFERENCE)
+    chosen, rejected = (_take_reply(row, side) for side in PREFERENCE)
     both = zip(chosen[:-1], rejected[:-1], strict=False)
     shared = [turn for turn, _ in takewhile(lambda two: two[0] == two[1], both)]
     answers = chosen[len(shared) :], rejected[len(shared) :]
@@ -387,7 +387,7 @@ def _repeats_prompt(row: dict[str, Any], shared: list[Any]) -> bool:
 
 def _with_implicit_prompt(row: dict[str, Any]) -> Preference:
     """As in TRL, a prompt that is not given is what the two texts have in common."""
-    texts = [take_text(row, side) for side in _PREFERENCE]
+    texts = [take_text(row, side) for side in PREFERENCE]
     _take_is_raw(row)
     prompt = os.path.commonprefix(texts).removesuffix(" ")  # noqa: RUF071
     for key, value in row.items():
