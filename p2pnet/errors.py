@@ -5,7 +5,7 @@
     │   ├── BatchError        a network cannot accept a training batch
     │   ├── SpecError         an invalid network spec
     │   ├── TooLongError      a text exceeds a model's context, or its hosts' memory
-    │   ├── WorseReleaseError a release is clearly worse than the current one
+    │   ├── WorseReleaseError a release is clearly worse, or cannot be compared
     │   └── NotFoundError     no such network, VNode or peer
     ├── LocalError            this node failed
     │   ├── ResourceError     memory, disk, a port or a lock is exhausted or taken
@@ -51,7 +51,7 @@ class TooLongError(UsageError):
 
 
 class WorseReleaseError(UsageError):
-    """A release is clearly worse than the current one, so nothing was signed.
+    """A release is clearly worse than the current one, or cannot be compared. Nothing was signed.
 
     `comparison` is as in the result of `propose`. With `compare=False` it is released anyway.
     """

@@ -50,7 +50,7 @@ def measure(directory: Path, run: Run) -> Results:
             name = f"job{number}"
             _run(ann, "import", str(model), "--from-scratch", "--name", name)
             _run(ann, "train", name, "--data", data, "--max-length", str(workload.LENGTH))
-            _run(ann, "propose", "--release", "latest", "--of", name)
+            _run(ann, "propose", "--release", "latest", "--of", name, "--no-compare")
         time.sleep(run.size(SETTLE_S, 0.0))
         nodes = [trusted, *volunteers]
         before = [(_socket_bytes(node), node.cpu_s()) for node in nodes]

@@ -298,4 +298,4 @@ async def test_an_adapter_in_rounds_moves_with_its_base_and_its_release(
         assert (await tuned.status()).committed_step == 4 * STEP
         await (await club.bob.network("club")).export(tmp_path / "adapter")
         assert await club.bob.verify_release(tmp_path / "adapter") == signed
-        assert (await founder.propose(release="latest"))["stage"] == "decided"
+        assert (await founder.propose(release="latest", compare=False))["stage"] == "decided"

@@ -190,7 +190,9 @@ async def test_numbers_outlast_pruning_and_a_move(tmp_path: Path) -> None:
         await club.kill("a")
         with pytest.raises(NotFoundError, match="club@v1 was pruned"):
             await club.bob.network("club@v1")
-        await founder.propose(release="v2")
+        with pytest.raises(WorseReleaseError, match="the comparison is incomplete: neither"):
+            await founder.propose(release="v2")
+        await founder.propose(release="v2", compare=False)
         after = await club.bob.releases()
         for key in ("number", "network", "digest", "score", "contributors"):
             assert [row[key] for row in after[1:]] == [row[key] for row in listed[1:]]

@@ -1,4 +1,4 @@
-"""Only a clear loss stops a release, and a comparison without questions is not "not worse"."""
+"""A clear loss stops a release, and so does a comparison that could not be made."""
 
 from __future__ import annotations
 
@@ -44,11 +44,12 @@ def test_chance_and_drift_only_warn(kind: str, counts: tuple[int, ...], stops: b
     assert summary_text(row["replies"]).startswith("It is worse" if stops else "It may be worse")
 
 
-def test_a_comparison_that_shows_nothing_has_no_verdict() -> None:
+def test_a_comparison_that_shows_nothing_stops_the_release() -> None:
     assert judged([], ordinary=(240, 150, 3, 3))["worse"] is False
     for row in (judged([], ordinary=(8, 0, 0, 0)), judged([], 4, ordinary=(240, 150, 3, 3))):
-        assert (row["worse"], row["clearly_worse"]) == (None, [])
-        assert list(warnings_of(row)) == [f"the comparison is incomplete: {NOTHING_ASKED}"]
+        reasons = [f"the comparison is incomplete: {NOTHING_ASKED}"]
+        assert (row["worse"], row["clearly_worse"]) == (None, reasons)
+        assert list(warnings_of(row)) == reasons
 
 
 @pytest.mark.parametrize(

@@ -215,11 +215,16 @@ def test_a_worse_models_replies_stay_text_and_its_compared_step_is_released(
     assert page.locator("img").count() == 0
     assert dialog.evaluate("it => it.scrollWidth == it.clientWidth")
     with page.expect_request("**/actions/release") as sent:
+        note = dialog.get_by_role("textbox").first
+        note.fill("Enter must not send this")
+        note.press("Enter")
+        note.fill("a note")
         dialog.get_by_role("button", name="Release anyway").click()
     assert sent.value.post_data_json["values"] == {
         "model": "week1",
         "release": 60,
         "compare": False,
+        "why": "a note",
     }
     browsers.expect(dialog.get_by_role("alert")).to_have_text("Not now.")
 

@@ -127,14 +127,14 @@ class ProposalMethods(ReleaseMethods):
             release_key: a PEM file with the public P-256 key that signs exported releases.
             lapses_in_s: how long the proposal stays open.
             validation: the held-out data on which `release` and the current release are compared,
-                named as for `p2pnet evaluate --data`. In a community, by default that of its job.
+                named as for `p2pnet evaluate --data`. By default that of its job.
             compare: False skips that, and so releases even a worse model.
             compare_only: sign nothing, and return the release's "name", "step", "release_number"
                 and "comparison". Its weights stay stored until it is decided or pruned.
 
         Raises:
             UsageError: the proposal is invalid or changes nothing, or you are not a governor.
-            WorseReleaseError: `release` is clearly worse than the current one. Nothing is signed.
+            WorseReleaseError: `release` is clearly worse, or cannot be compared. Nothing is signed.
         """
         of = network_name(of)
         if release is None and (name or allow or (of and not train_on)):
@@ -209,7 +209,7 @@ class ProposalMethods(ReleaseMethods):
 
         Raises:
             UsageError: the proposal cannot be signed, or you are not a governor.
-            WorseReleaseError: its release is clearly worse than the current one.
+            WorseReleaseError: its release is clearly worse, or cannot be compared.
             ForgedError: the release's weights differ from what the proposal states.
         """
         if compare_only:

@@ -78,7 +78,7 @@ async def compare(
     """Returns the `comparison` of `p2pnet propose --json`; None if there is nothing to compare.
 
     Without `refs` it uses the validation data of the candidate's job, or else of the current
-    release's. A failure is only reported then, since a broken release must stay replaceable.
+    release's. A failure is then the comparison's `problem`, which a governor may override.
     If that job had a reward, both are scored by it; after DPO, both against its reference.
     Chat models are also compared by their replies, also with the examples of those `earlier`
     releases that the current one was trained from.
@@ -99,7 +99,7 @@ async def compare(
             base = await _base_of(client.session, state.community, log)
     except RemoteError as error:
         row["problem"] = str(error)
-    if refs or (base and is_validated) or (state.release and state.community):
+    if refs or (base and is_validated) or state.release:
         row |= await _evaluated(networks, candidate, state.release, base, refs)
     if other := state.release or base:
         try:
@@ -158,13 +158,15 @@ async def _replies(
     other: Release | NetworkInfo,
     earlier: Sequence[Release],
 ) -> dict[str, Any] | None:
-    """Compares the replies of two models; None unless the candidate can chat."""
+    """Compares the replies of two models; None unless both can chat."""
     new = await networks.of(candidate)
     tokenizer = await new.tokenizer()
     if not (tokenizer.writes and tokenizer.converses):
         return None
-    announce(f"comparing the replies of {candidate.name} and {other.name}")
     old, inherited = await networks.of(other), []
+    if ChatFormat.of(tokenizer) is None or ChatFormat.of(await old.tokenizer()) is None:
+        return None
+    announce(f"comparing the replies of {candidate.name} and {other.name}")
     if isinstance(other, Release):
         inherited = await datasets_inherited(networks.session, other, earlier)
     return await new._compare(old, inherited)

@@ -192,8 +192,8 @@ def propose(
     both the old and the new ones. Other trusted nodes continue every network from its last commit,
     even if most former ones are gone.
 
-    A clearly worse release needs --no-compare: otherwise a terminal asks, and a script gets exit
-    code 1.
+    A release that is clearly worse, or cannot be compared, needs --no-compare: otherwise a terminal
+    asks, and a script gets exit code 1.
 
     JSON: one item of `proposals`. With a release also `release_number`, and `comparison`: null or
     {"data", "samples", "candidate", "current", "base", "best", "worse", "worse_than", "problem",

@@ -152,8 +152,8 @@ def comparison_options(command: Callable[..., T]) -> Callable[..., T]:
     """Adds --validate and --no-compare."""
     command = click.option(
         "--compare/--no-compare", default=True,
-        help="Compare a new release with the current one, and stop if it is clearly worse. "
-        "--no-compare releases it anyway.",
+        help="Compare a new release with the current one, and stop if it is clearly worse or "
+        "the comparison fails. --no-compare releases it anyway.",
     )(command)  # fmt: skip
     return click.option(
         "--validate", "validation", multiple=True, metavar="DATA",

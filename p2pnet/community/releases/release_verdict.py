@@ -1,4 +1,4 @@
-"""Decides whether a proposed release is clearly worse, and says why. Sans-I/O.
+"""Decides whether a comparison stops a release, and says why. Sans-I/O.
 
 A `comparison` is that of `p2pnet propose --json`.
 """
@@ -43,11 +43,13 @@ def clear_reasons(comparison: Comparison) -> list[str]:
         reasons.append("the current release can chat, and this one cannot")
     if comparison["loss_rises_clearly"]:
         reasons.append(_loss_text(comparison, "current" if comparison["current"] else "base"))
+    if comparison["problem"]:
+        reasons.append(_problem_text(comparison))
     return reasons
 
 
 def check_not_worse(comparison: dict[str, Any]) -> None:
-    """Raises WorseReleaseError if the release is clearly worse."""
+    """Raises WorseReleaseError if the release is clearly worse, or could not be compared."""
     if reasons := clear_reasons(comparison):
         raise WorseReleaseError(
             f"nothing was signed, since {reasons[0]}. To release it anyway, add --no-compare (in "
@@ -60,7 +62,7 @@ def warnings_of(comparison: Comparison) -> Iterator[str]:
     """What governors should know besides the `reply_warnings`."""
     new = comparison["candidate"]
     if comparison["problem"]:
-        yield f"the comparison is incomplete: {comparison['problem']}"
+        yield _problem_text(comparison)
     if comparison["stops_chatting"] and not comparison["replies"]:
         yield clear_reasons(comparison)[0]
     for role in comparison["worse_than"]:
@@ -73,6 +75,10 @@ def warnings_of(comparison: Comparison) -> Iterator[str]:
             )
         elif old is not None and not new["loss"] <= old["loss"]:
             yield _loss_text(comparison, role)
+
+
+def _problem_text(comparison: Comparison) -> str:
+    return f"the comparison is incomplete: {comparison['problem']}"
 
 
 def _loss_text(comparison: Comparison, role: str) -> str:

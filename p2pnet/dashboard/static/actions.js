@@ -50,12 +50,15 @@ function displacedBy({kind, values}) {
 
 // The form
 
+/** Whether a form signs despite a comparison's warnings. Only its button does that, not Enter. */
+const overridesWarnings = form => !!form?.compared?.result.warnings.length;
+
 function showForm(wanted) {
   [draft, shownId] = [wanted, null];
   const form = formOf(draft), {compared} = draft;
   const fields = (form.fields ?? []).filter(field => field && !(compared && field.name == "compare"));
   const displaced = displacedBy(draft).map(title => `If this is decided, ${title} must be proposed again`);
-  const hasWarnings = !!compared?.result.warnings.length;
+  const hasWarnings = overridesWarnings(draft);
   const rowOf = field => inputFor(field, draft.values[field.name], choices[field.name]);
   showDialog(form);
   setText($("action-about"), form.about ?? "");
@@ -67,7 +70,7 @@ function showForm(wanted) {
   $("action-more").hidden = !fields.some(field => field.isAdvanced);
   setButtons($("action-buttons"), [
     {label: compared ? "Not now" : "Cancel", onclick: () => $("action").close()},
-    {label: `${form.button ?? (displaced.length ? "Continue" : "Start")}${hasWarnings ? " anyway" : ""}`, style: form.isDangerous || hasWarnings ? "danger" : "primary", type: "submit"},
+    {label: `${form.button ?? (displaced.length ? "Continue" : "Start")}${hasWarnings ? " anyway" : ""}`, style: form.isDangerous || hasWarnings ? "danger" : "primary", ...(hasWarnings ? {onclick: start} : {type: "submit"})},
   ]);
   showCommand();
 }
@@ -122,7 +125,7 @@ const warningsOf = run => run.warnings.filter(text => !run.result?.warnings?.inc
 
 function statusOf(run) {
   const form = formOf(run);
-  if (run.result?.stopped_by) return "Nothing was signed, since that model is clearly worse.";
+  if (run.result?.stopped_by) return "Nothing was signed, since that model is clearly worse, or could not be compared.";
   return run.state == "done" ? form.done(run.result) : run.state == "failed" ? `${form.doing} failed.` : `${form.doing}…`;
 }
 
@@ -230,7 +233,7 @@ async function poll() {
 $("action-form").oninput = showCommand;
 $("action-form").onsubmit = event => {
   event.preventDefault();
-  start();
+  if (!overridesWarnings(draft)) start();
 };
 $("action").onclose = () => {
   if ($("action").open) return;  // it was reopened before this event

@@ -27,7 +27,7 @@ def test_members_and_visitors_ask_the_community_by_name(tmp_path: Path) -> None:
 
         def release(step: int) -> None:
             govern("train", "lm", "--data", str(data), "--epochs", "1", "--batch-size", "8")
-            govern("propose", "--release", str(step), "--of", "lm")
+            govern("propose", "--release", str(step), "--of", "lm", "--no-compare")
 
         link = govern("community", "create", "club", "--public", "--json").json["link"]
         govern("import", str(tmp_path / "model"), "--name", "lm", "--train", "*")

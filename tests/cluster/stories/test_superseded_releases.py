@@ -40,7 +40,7 @@ def test_superseded_releases_share_their_base(tmp_path: Path) -> None:
         one_step = "--data", str(data), "--epochs", "1", "--rehearsal", "0"
         for base, name in (("lm", "first"), ("club", "second"), ("club", "third")):
             govern("train", base, "--adapter", "r=2,lr=0.01", "--name", name, *one_step)
-            govern("propose", "--release", "latest", "--of", name)
+            govern("propose", "--release", "latest", "--of", name, "--no-compare")
         digests = [row["digest"] for row in govern("releases", "--json").json]
         assert len(set(digests)) == 3
         layers = json.loads((tmp_path / "model" / "config.json").read_text())["num_hidden_layers"]
@@ -54,7 +54,7 @@ def test_superseded_releases_share_their_base(tmp_path: Path) -> None:
         assert each >= layers
         # v2 is the base of the network that v3 was trained in, which stays in full.
         until(lambda: len(only_deltas()) == each, START_S, "v1 has only its adapter")
-        govern("propose", "--release", "v1")
+        govern("propose", "--release", "v1", "--no-compare")
         check(1)
         govern("prune", "v3")
         check(2)
