@@ -189,11 +189,12 @@ def revert(name: str, to: int | None, only_list: bool, common: CommonOptions) ->
     """Undo the last commits of your network.
 
     The network continues from an earlier commit. A training run in progress fails, and a job that
-    started after that commit is stopped. Peers keep the last two commits, those of `train --keep`,
-    and with `submit --keep N` earlier ones, as long as they have space.
+    started after that commit is stopped. Peers keep the last two commits, the one from which the
+    last run began, and those of `train --keep`; with `submit --keep N` also earlier ones, as long
+    as they have space.
 
-    JSON: {"step"}; with --list, a list of {"step", "feeder", "loss"}, where `feeder` is the peer
-    that trained the commit.
+    JSON: {"step"}; with --list, a list of {"step", "feeder", "loss", "run_start"}, where `feeder`
+    is the peer that trained the commit, and `run_start` whether the last run began from it.
     """
     if only_list and to is not None:
         raise UsageError("--list only shows commits: leave out --to, or --list")
@@ -213,7 +214,8 @@ def revert(name: str, to: int | None, only_list: bool, common: CommonOptions) ->
 def _commit_line(row: dict[str, Any]) -> str:
     loss = "" if row["loss"] is None else f", loss {row['loss']:.4f}"
     feeder = f", trained by {row['feeder']}" if row["feeder"] else ""
-    return f"step {row['step']}{loss}{feeder}"
+    start = "; the last run began here" if row["run_start"] else ""
+    return f"step {row['step']}{loss}{feeder}{start}"
 
 
 @click.command(cls=Command, example="export tuned --output tuned.gguf")

@@ -273,7 +273,7 @@ class History:
             if entry.claim.from_step:
                 self._return_to(int(entry.claim.from_step))
         elif what == "commit":
-            self.commits = self.commits.committed(entry.commit)
+            self._add_commit(entry.commit)
             if entry.commit.HasField("journal"):
                 self.journals = (*self.journals, entry.commit.journal)[-JOURNALS_MAX:]
             if self.job is not None:
@@ -309,6 +309,11 @@ class History:
         self.deciders = self.log_replicas or self.first_replicas
         self.log_replicas = tuple(entry.log_replicas)
 
+    def _add_commit(self, commit: log_pb2.Commit) -> None:
+        """Makes a commit the last one, and retains the one from which its run began."""
+        start = self.restorable.get(commit.run_start) if commit.run_start else None
+        self.commits = self.commits.committed(commit, start)
+
     def _begin(self, job: Job) -> None:
         """Replaces the last job with a new one, which may resume it."""
         if needs_reference(job.begin):
@@ -324,7 +329,7 @@ class History:
             found = log_pb2.Commit(step=step)
         self.commits = self.commits.back_to(step)
         if found is not None and (self.commit is None or self.commit.step != step):
-            self.commits = self.commits.committed(found)
+            self._add_commit(found)
         if self.job is not None:
             self.job = self.job.back_to(step)
 
@@ -495,10 +500,15 @@ class History:
         return other
 
     @property
+    def kept(self) -> tuple[log_pb2.Commit, ...]:
+        """The commits that are retained at any age: the last run's start, and a job's own."""
+        start = () if self.commits.run_start is None else (self.commits.run_start,)
+        return *start, *(() if self.job is None else self.job.kept)
+
+    @property
     def restorable(self) -> dict[int, log_pb2.Commit]:
-        """The retained commits by step, including those that only a job retains."""
-        kept = () if self.job is None else self.job.kept
-        return {int(commit.step): commit for commit in (*kept, *self.commits.commits)}
+        """All retained commits, by step."""
+        return {int(commit.step): commit for commit in (*self.kept, *self.commits.commits)}
 
     @property
     def earlier(self) -> list[int]:

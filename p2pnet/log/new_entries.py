@@ -79,6 +79,7 @@ def new_commit(
     contributions: Sequence[log_pb2.Credit] = (),
     untrained: Sequence[range] = (),
     unverified: Sequence[str] = (),
+    run_start: int = 0,
 ) -> common_pb2.Signed:
     """A commit of a snapshot, in the current term.
 
@@ -89,6 +90,7 @@ def new_commit(
         contributions: the peers' work in a community's round.
         untrained: the positions of the job that are left.
         unverified: the authors of the round's updates that nobody has replayed.
+        run_start: the step of the commit from which its run began.
     """
     loss, correct, samples = result or (0.0, 0, 0)
     commit = log_pb2.Commit(
@@ -105,6 +107,7 @@ def new_commit(
         untrained=[bound for each in untrained for bound in (each.start, each.stop)],
         unverified=with_unverified(history.commit or _inherited(history), unverified, step),
         protocol_version=PROTOCOL_VERSION,
+        run_start=run_start,
     )
     named = None if log_replicas is None else sorted(log_replicas)
     return _sign(history, key, log_pb2.LogEntry(commit=commit), named)

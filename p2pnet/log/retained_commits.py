@@ -4,6 +4,8 @@ The last two are always retained, because states can be lost and hosts can be fa
 ask for more (`keep` in a spec), to undo damage that is noticed late. Their spacing grows with their
 age, so a few commits reach back almost to the beginning, yet a revert loses little good work.
 
+The commit from which the last run began is retained besides, so that a whole run can be undone.
+
 Sans-I/O.
 """
 
@@ -20,10 +22,11 @@ from p2pnet.v1 import log_pb2
 
 @dataclass(frozen=True, slots=True)
 class RetainedCommits:
-    """A network's retained commits, in order; at most `most` of them."""
+    """A network's retained commits, in order; at most `most` of them, and the last run's start."""
 
     most: int = KEEP_MIN
     commits: tuple[log_pb2.Commit, ...] = ()
+    run_start: log_pb2.Commit | None = None
 
     @property
     def last(self) -> log_pb2.Commit | None:
@@ -35,19 +38,20 @@ class RetainedCommits:
         """The commit before the last; None if there is none, or it is not retained."""
         return self.commits[-2] if len(self.commits) > 1 else None
 
-    def committed(self, commit: log_pb2.Commit) -> Self:
-        """A copy with a new commit, which may evict an earlier one."""
+    def committed(self, commit: log_pb2.Commit, run_start: log_pb2.Commit | None = None) -> Self:
+        """A copy with a new commit and the start of its run. It may evict an earlier commit."""
         kept = [*self.commits, commit]
         if len(kept) > self.most:
             del kept[_index_to_evict([int(earlier.step) for earlier in kept])]
-        return replace(self, commits=tuple(kept))
+        return replace(self, commits=tuple(kept), run_start=run_start)
 
     def back_to(self, step: int) -> Self:
         """A copy without the commits after `step`, which were undone."""
         kept = tuple(commit for commit in self.commits if commit.step <= step)
         if self.most == KEEP_MIN:  # the states of the commit before it are already deleted
             kept = kept[-1:]
-        return replace(self, commits=kept)
+        run_start = self.run_start if self.run_start and self.run_start.step < step else None
+        return replace(self, commits=kept, run_start=run_start)
 
 
 def _index_to_evict(steps: Sequence[int]) -> int:

@@ -41,6 +41,7 @@ async def kept(session: Session, network: NetworkInfo) -> list[dict[str, Any]]:
             "step": step,
             "feeder": commit.feeder or None,
             "loss": commit.loss if commit.samples else None,
+            "run_start": commit == history.commits.run_start,
         }
         for step, commit in sorted(history.restorable.items())
     ]

@@ -296,7 +296,8 @@ async def _check_community(
     # About half of the machines train, while the others verify.
     trainers = len(await session.hosting_member_records()) // 2 + 1
     trainers = min(trainers, trainer_slots(graph, terms))
-    kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + needs_reference(terms)
+    keeps_start = needs_reference(terms) or bool(terms.after_step)
+    kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + keeps_start
     digests = [ref.digest for ref in status.states.values()]
     stored = vnode_pb2.RoomRequest(network_id=status.network_id, digests=digests)
     if why := await why_disk_is_short(session, graph, stored, trainers, kept):

@@ -139,6 +139,7 @@ class AttachedRun:
         loop = TrainingLoop(network, progress, score, callbacks)
         history = await loop.run_epochs(self._queue, self._epochs)
         await self._queue.finish()
+        self._queue.run_start = None
         if self._is_logged:
             state = DONE if progress.done >= self._steps else STOPPED
             await jobs.append(network, end=log_pb2.JobEnd(state=state, detail=progress.stop_reason))
@@ -153,11 +154,15 @@ class AttachedRun:
     async def _begin(self, *, resume: bool) -> None:
         queue, network = self._queue, self._network
         await queue.finish()
+        queue.run_start = None
         if resume:
             notify, last_step = queue.on_notice or logger.warning, await queue.last_step()
             if done := await self._steps_done(last_step):
                 notify(f"{network.name} resumes an interrupted run after step {done}")
                 self._progress.done = done
+                await queue.finish()
+                queue.run_start = last_step - done
+                await queue.last_step()  # opens the run again, which now names its start
                 return
             self._file.report_new_run(await self._digest(), last_step, notify)
         self._is_logged = self._needs_statement(await network.status())
@@ -285,6 +290,7 @@ async def begin_or_resume_job(
                 "a new run from the current weights with --again"
             )
         notify(f"{network.name} resumes an interrupted run after epoch {epochs_done}")
+    terms.continues_run = bool(done) and not terms.done
     terms.epochs = epochs - epochs_done
     await jobs.begin(network.session, network.info, key, terms, samples)
     file.write(digest, int(terms.after_step) - epochs_done * in_epoch)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from job_swarm import User, data
+from job_swarm import FedSwarm, User, data, ended
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
@@ -92,6 +92,45 @@ async def test_earlier_commits_are_evicted_from_full_disks(tmp_path: Path) -> No
         with pytest.raises(NotFoundError, match=f"after step {kept[0]}: choose another step"):
             await commits.revert(owner, network, OWNER, kept[0])
         assert await commits.revert(owner, network, OWNER) == kept[-2]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("kills", [False, True])
+async def test_a_whole_run_can_be_undone(tmp_path: Path, kills: bool) -> None:
+    """Only a run that trains replaces the retained start, and a new orchestrator keeps it."""
+    async with MemorySwarm(tmp_path, "abcde") as swarm:
+        user, good = User(swarm), snapshot_step(2)
+        info = await submit(user.session, swarm["a"].peer_id)
+        await train(user.session, info, good)
+        network = AsyncNetwork(user, info)  # type: ignore[arg-type]
+        x, y = data()
+        for number in range(snapshot_step(4)):
+            await network.train_step(x[:8], y[:8])
+            if kills and number == 1:
+                swarm.kill(info.orchestrator)
+            if number == snapshot_step(1):
+                await network.weights()
+        await network.finish()
+        await train(user.session, info, 0)
+        rows = await network.commits()
+        assert [row["run_start"] for row in rows] == [True, False, False]
+        assert await network.revert(rows[0]["step"]) == good
+        done = await train(user.session, info, snapshot_step(3), first=good + 1)
+        assert done.digest == plain(snapshot_step(3))[0]
+
+
+@pytest.mark.medium
+async def test_a_whole_job_can_be_undone(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path) as swarm:
+        user, good = User(swarm), snapshot_step(2)
+        info = await submit(user.session, swarm["a"].peer_id)
+        await train(user.session, info, good)
+        network = AsyncNetwork(user, info)  # type: ignore[arg-type]
+        assert await network.begin_job(data(), epochs=4, batch_size=8) > snapshot_step(3)
+        await ended(network)
+        await network.revert(good)
+        done = await train(user.session, info, snapshot_step(3), first=good + 1)
+        assert done.digest == plain(snapshot_step(3))[0]
 
 
 async def test_revert_stops_a_job_that_began_later(tmp_path: Path) -> None:

@@ -89,6 +89,23 @@ async def test_resumed_run_equals_an_uninterrupted_one(
 
 
 @pytest.mark.more
+async def test_a_resumed_run_keeps_the_weights_from_before_it(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
+        net = await client.submit(SMALL)
+        await net.train(data(), **OPTIONS)
+        good = await net.digest()
+        for after in (3, 3):
+            await interrupted(await client.network("small"), after)
+        await net.train(data(), resume=True, **OPTIONS)
+        assert [row["step"] for row in await net.commits() if row["run_start"]] == [STEPS]
+        await net.revert(STEPS)
+        assert await net.digest() == good
+        for _ in range(2):
+            await net.train(data(), **OPTIONS)
+        assert [row["step"] for row in await net.commits() if row["run_start"]] == [2 * STEPS]
+
+
+@pytest.mark.more
 async def test_other_options_or_data_start_a_new_run(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)

@@ -42,12 +42,14 @@ class Commits:
 
     Attributes:
         going_to: the hosts that a migration adds; they get copies of the next snapshot.
+        run_start: the step of the commit from which the current run began; 0 for none.
         retry_at: when a failed append is retried.
         verifier: if set, two replicas store each state, and it compares them.
     """
 
     def __init__(self, network: ControllerState) -> None:
         self.going_to: tuple[str, ...] = ()
+        self.run_start = 0
         self.retry_at: float | None = None
         self._network = network
         self.journal = Journal()
@@ -69,6 +71,19 @@ class Commits:
         self.going_to, self.retry_at = (), None
         self.journal.forget()
         self.retain_again()
+
+    def begin_run(self, begin: orchestrator_pb2.TrainBegin) -> None:
+        """Sets `run_start`. A run that is resumed, or has a new orchestrator, keeps its own."""
+        network, job = self._network, self._network.job
+        history = network.history
+        if job is None:
+            start = begin.run_start if begin.HasField("run_start") else network.committed_step
+        elif job.begin.continues_run and history.commit is not None:
+            start = history.commit.run_start
+        else:
+            start = job.begin.after_step
+        is_lost = start and start not in history.restorable
+        self.run_start = network.committed_step if is_lost else int(start)
 
     def interrupt(self) -> None:
         """Ends the term. A fully stored snapshot may still be committed before the next claim."""
@@ -246,6 +261,7 @@ class Commits:
             contributions=snapshot.contributions,
             untrained=snapshot.untrained,
             unverified=snapshot.unverified,
+            run_start=self.run_start,
         )
         try:
             check_new_entry(entry, network.history)
@@ -319,8 +335,7 @@ class Commits:
         network, history = self._network, self._network.history
         claim = history.entry(history.claims[-1][0])
         assert claim is not None
-        job, earlier = history.job, history.commits.commits[:-2]
-        kept = () if job is None else job.kept
+        kept, earlier = history.kept, history.commits.commits[:-2]
         spare = [ref for commit in earlier for ref in commit.states.values()]
         spare += history.journals
         told, digests, unneeded = self._snapshots.to_retain(before, network.states, kept, spare)

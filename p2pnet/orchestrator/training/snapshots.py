@@ -176,7 +176,7 @@ class Snapshots:
 
         Args:
             before, after: the states of the last two commits.
-            kept: earlier commits that a job retains.
+            kept: earlier commits that must stay; see `History.kept`.
             spare: blobs that are retained only while there is space.
         """
         refs = [*before.values(), *after.values()]

@@ -384,6 +384,7 @@ class TrainingStrategy(ABC):
         feeder.waits, feeder.dirty = False, True
         if feeder.held_after == -1:
             feeder.held_after = network.committed_step
+        self.commits.begin_run(feeder.begin)
         self._reset()
         ready = orchestrator_pb2.TrainReady(
             term=network.term,

@@ -83,8 +83,11 @@ class FeederCore:
     ignored.
     """
 
-    def __init__(self, network_id: str, name: str, *, for_job: bool = False) -> None:
+    def __init__(
+        self, network_id: str, name: str, *, for_job: bool = False, run_start: int | None = None
+    ) -> None:
         self.over = False
+        self._run_start = run_start  # as in `TrainBegin`
         self._for_job = for_job
         self._network_id = network_id
         self._name = name
@@ -275,6 +278,8 @@ class FeederCore:
             return
         if not self._started:
             self._started = True
+            if self._run_start is None:
+                self._run_start = step
             self._sure = self._committed = self._fed = self._last = step
             self._results.delivered = step
             self._emit(ev.Started(step, ready.graph))
@@ -381,7 +386,10 @@ class FeederCore:
             self._begun_stream = link.stream
             held = min(self._held, default=0)
             begin = pb.TrainBegin(
-                network_id=self._network_id, first_step_held=held, for_job=self._for_job
+                network_id=self._network_id,
+                first_step_held=held,
+                for_job=self._for_job,
+                run_start=self._run_start,
             )
             self._emit(ev.Send(link.stream, pb.TrainCommand(begin=begin)))
             self._repeat_end()

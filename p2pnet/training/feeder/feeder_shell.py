@@ -71,6 +71,7 @@ class TrainingRun:
         on_notice: Callable[[str], None] | None = None,
         *,
         for_job: bool = False,
+        run_start: int | None = None,
     ) -> None:
         begin_tracing()
         loop = asyncio.get_running_loop()
@@ -78,7 +79,9 @@ class TrainingRun:
         self._session = session
         self._network = network
         self._on_notice = on_notice or logger.warning
-        self._core = FeederCore(network.network_id, network.name, for_job=for_job)
+        self._core = FeederCore(
+            network.network_id, network.name, for_job=for_job, run_start=run_start
+        )
         self._driver = Driver[ev.Event, ev.Effect, None](
             self._core, self._carry_out, handled=self._free_waiting
         )

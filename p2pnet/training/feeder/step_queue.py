@@ -48,6 +48,11 @@ class StepQueue:
         self._for_job = for_job
         self._run: TrainingRun | None = None
         self._lock = asyncio.Lock()  # one task at a time starts, feeds or finishes the run
+        self.run_start: int | None = None
+        """The step after which the user's run began, whose commit is retained; None for a new run.
+
+        It outlasts `finish`, so a program that reads weights between its steps has one run.
+        """
         self.recoveries: list[str] = []
         """The reason for each recovery while this object trained the network."""
         self.uncommitted_step = 0
@@ -117,8 +122,12 @@ class StepQueue:
     async def _open(self) -> TrainingRun:
         if self._run is None:
             session, info = self.network.session, self.network.info
-            self._run = TrainingRun(session, info, self.on_notice, for_job=self._for_job)
+            self._run = TrainingRun(
+                session, info, self.on_notice, for_job=self._for_job, run_start=self.run_start
+            )
             await with_timeout(self._run.start(), STEP_TIMEOUT_S)
+            if self.run_start is None:
+                self.run_start = self._run.last_queued
         return self._run
 
     async def _close(self, run: TrainingRun) -> None:

@@ -81,7 +81,13 @@ class RandomLog:
                 self.add(new_job_entry(history, self.key, self._job(here, now)))
             case _:
                 states = given.states(f"{here} {now}")
-                self.add(new_commit(history, self.key, here + rng.randint(1, 9), states))
+                step, start = here + rng.randint(1, 9), self._run_start(here, now)
+                self.add(new_commit(history, self.key, step, states, run_start=start))
+
+    def _run_start(self, here: int, now: int) -> int:
+        """Most commits continue the run of the last one."""
+        last = self.history.commit
+        return int(last.run_start) if last is not None and now % 5 else here
 
     def _job(self, here: int, now: int) -> common_pb2.Signed:
         job, rng = self.history.job, self.rng
