@@ -92,7 +92,7 @@ def measure_corrections(directory: Path, run: Run) -> Results:
 def _percent_known(directory: Path, facts: Sequence[Fact], trusted: Machine) -> float:
     asked = _QUESTIONS.write(directory / "asked.csv", (fact[:2] for fact in facts))
     output, flags = directory / "replies.csv", ("--columns", _QUESTIONS.input)
-    files = "--input", asked, "--output", output
+    files = "--input", asked, "--output", output, "--overwrite"
     trusted.finish("infer", TIMED, *files, *flags, "--reply-length", REPLY_TOKENS)
     replies = zip(facts, _QUESTIONS.added_replies(output), strict=True)
     known = sum(Question(fact.question, fact.keys).accepts(reply) for fact, reply in replies)

@@ -96,7 +96,8 @@ class _Community:
     ) -> tuple[list[str], float]:
         """The replies, and the CPU seconds."""
         given, output = task.write(self.directory / "new.csv", rows), self.directory / "output.csv"
-        _, used_s = self.command("infer", name, "--input", given, "--output", output, *flags)
+        files = "--input", given, "--output", output, "--overwrite"
+        _, used_s = self.command("infer", name, *files, *flags)
         return task.added_replies(output), used_s
 
     def peer(self, name: str, *arguments: object) -> Process:

@@ -17,8 +17,9 @@ from p2pnet.api.network_trainer import NetworkTrainer
 from p2pnet.api.network_weights import NetworkWeights
 from p2pnet.api.trio_portal import also_for_trio
 from p2pnet.base.asyncio_thread import AsyncioThread
+from p2pnet.base.output_files import check_output
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
+from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported, signature_path
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import adapted_modules, adapted_modules_text, has_experts
 from p2pnet.training.continuation import adapter_to_continue
@@ -153,6 +154,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         sign: str | Path = "",
         merge: bool = False,
         weights: str = "",
+        overwrite: bool = False,
         progress: Callable[[int, int], object] = lambda done, total: None,
     ) -> Exported:
         """Writes the weights to disk, as `p2pnet export` does. Returns them, keyed like `weights`.
@@ -169,16 +171,21 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             merge: write an adapter merged into its base model, as is always done for GGUF.
             weights: "float32" (a directory's default) or "bfloat16"; for GGUF also "int8" or
                 "int4", and by default as in `merge`.
+            overwrite: replace the file if it exists. A directory must be new or empty all the same.
             progress: called with the number of a checkpoint's written tensors, and their total.
 
         Raises:
-            UsageError: a directory is not empty, a GGUF file exists, the network was not imported,
+            UsageError: a directory is not empty, the file exists, the network was not imported,
                 or the format cannot represent it. For ONNX, a package may be missing.
             ForgedError: the network is a release, and its weights differ from the signed ones.
         """
         from p2pnet.community.releases.release_keys import signer as release_signer
 
         path, signer = Path(directory), None
+        if not await asyncio.to_thread(path.is_dir):
+            keys = [Path(sign)] if sign else []
+            for file in (path, signature_path(path)) if sign else (path,):
+                check_output(file, overwrite=overwrite, inputs=keys)
         if sign:
             if not self.info.charter:
                 raise UsageError("only a release is signed: name the model by its charter's id")
@@ -188,7 +195,9 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         has_tokenizer = bool((await self.graph()).tokenizer)
         is_checkpoint = has_tokenizer and suffix not in FILE_SUFFIXES
         if is_checkpoint or suffix == GGUF or await asyncio.to_thread(path.is_dir):
-            written = await self._export_checkpoint(path, step, merge, weights, progress)
+            written = await self._export_checkpoint(
+                path, step, merge, weights, progress, overwrite=overwrite
+            )
         elif merge or weights:
             raise UsageError(
                 "--merge and --weights need an imported model, and a directory or .gguf file: for "
@@ -197,7 +206,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         else:
             written = await self._export_file(path, step)
             if has_tokenizer:
-                await self._export_license(path)
+                await self._export_license(path, overwrite=overwrite)
         if signer is not None:
             await asyncio.to_thread(signer, path)
         return written

@@ -177,6 +177,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         columns: str | Sequence[str] = (),
         label: str = "",
         reply_length: int = ROW_REPLY_TOKENS,
+        overwrite: bool = False,
         progress: Callable[[int, int], object] = lambda done, total: None,
     ) -> InferredTable:
         """Writes a table's rows with their `replies`. Returns what `p2pnet infer --json` prints.
@@ -185,11 +186,13 @@ class LanguageModel(NetworkInference, NetworkWeights):
 
         Args:
             source: a file, pattern or URL, or a dataset on the hub as `hf://datasets/OWNER/NAME`.
-            output: a .csv, .tsv, .xlsx, .jsonl or .parquet file, which is replaced.
+            output: a .csv, .tsv, .xlsx, .jsonl or .parquet file.
+            overwrite: replace `output` if it exists, unless it is an input.
             progress: called with the number of rows done, and their total.
 
         Raises:
-            UsageError: the table cannot be read, or the output was begun with other settings.
+            UsageError: the table cannot be read, or the output exists, or was begun with other
+                weights or settings.
             ResourceError: the output cannot be written.
             RemoteError: the hosts do not answer.
         """
@@ -197,7 +200,9 @@ class LanguageModel(NetworkInference, NetworkWeights):
 
         ref = with_choice(str(source), label, [columns] if isinstance(columns, str) else columns)
         model, network_id = await self._task_model(reply_length), self.info.network_id
-        return await infer_table(model, network_id, ref, Path(output), reply_length, progress)
+        return await infer_table(
+            model, network_id, ref, Path(output), reply_length, progress, overwrite=overwrite
+        )
 
     async def _task_model(self, reply_length: int) -> TaskModel:
         from p2pnet.training.tasks.task_model import TaskModel
@@ -310,6 +315,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
         merge: bool,
         weights: str,
         progress: Callable[[int, int], object],
+        *,
+        overwrite: bool,
     ) -> Exported:
         """Writes what transformers, peft or llama.cpp can load; see `AsyncNetwork.export`."""
         from p2pnet.community.releases.card_writer import write_card
@@ -319,7 +326,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.language.export.released_adapter import ReleasedAdapter
 
         is_file, network = path.suffix.lower() == GGUF, self._network
-        check_unused(path, is_file=is_file)  # before anything is downloaded
+        check_unused(path, is_file=is_file, overwrite=overwrite)  # before anything is downloaded
         graph, files = await network.graph(), await self._checkpoint_files()
         adapters = [node.id for node in adapters_of(graph).values()]
         is_merged = merge or is_file
@@ -339,13 +346,15 @@ class LanguageModel(NetworkInference, NetworkWeights):
             step, states = await self._step_and_states(step)
             stream = WeightStream.of(network.session, network.info, states)
             verify = partial(check_digest, network.info)
-            written = await write_checkpoint(path, graph, stream, files, weights, verify, progress)
+            written = await write_checkpoint(
+                path, graph, stream, files, weights, verify, progress, overwrite=overwrite
+            )
         if not is_file:
             await write_card(path, network.session, network.info, step, files, written.model_digest)
         Provenance.of(files).report_conditions()
         return written
 
-    async def _export_license(self, path: Path) -> None:
+    async def _export_license(self, path: Path, *, overwrite: bool) -> None:
         """Writes an imported model's licence beside a file that has only its weights."""
         from p2pnet.language.export.provenance import Provenance
 
@@ -356,7 +365,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         except UsageError:
             return  # it has only the tokenizer of an imported model
         else:
-            await asyncio.to_thread(provenance.write_license_beside, path)
+            await asyncio.to_thread(provenance.write_license_beside, path, overwrite=overwrite)
             provenance.report_conditions()
 
     async def merge(

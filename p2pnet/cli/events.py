@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from p2pnet.base.datadir import write_shared
+from p2pnet.base.output_files import check_output
 from p2pnet.base.text import printable
 from p2pnet.cli.options import (
     Command,
@@ -16,6 +17,7 @@ from p2pnet.cli.options import (
     NewFile,
     client_options,
     data_dir_option,
+    overwrite_option,
     query,
 )
 from p2pnet.cli.output import print_json
@@ -88,8 +90,9 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
 @click.option(
     "--output", type=NewFile(), help="Write a trace for ui.perfetto.dev or chrome://tracing."
 )
+@overwrite_option
 @client_options
-def trace(name: str, output: Path | None, common: CommonOptions) -> None:
+def trace(name: str, output: Path | None, overwrite: bool, common: CommonOptions) -> None:
     """Show a network's events on all peers in causal order.
 
     With --output, the trace also has what each machine did and waited for in a job in rounds.
@@ -108,6 +111,8 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     from p2pnet.inspection.chrome_trace import chrome_trace
     from p2pnet.inspection.job_timeline import job_timeline
 
+    if output is not None:
+        check_output(output, overwrite=overwrite)
     with common.connect() as client:
         shown, timeline = client.run(ask.trace(client.session, name))
         if output is not None:

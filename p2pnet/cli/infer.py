@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import glob
 import io
 import os
 import re
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.datadir import write_shared
+from p2pnet.base.output_files import check_output
 from p2pnet.base.text import cell, counted, listed
 from p2pnet.cli.input_options import (
     apply_table_options,
@@ -21,7 +23,15 @@ from p2pnet.cli.input_options import (
     release_option,
     table_options,
 )
-from p2pnet.cli.options import Command, CommonOptions, Integer, NewFile, client_options, traced
+from p2pnet.cli.options import (
+    Command,
+    CommonOptions,
+    Integer,
+    NewFile,
+    client_options,
+    overwrite_option,
+    traced,
+)
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UnreachableError, UsageError
 
@@ -50,6 +60,7 @@ _NAMED = re.compile(r"\w+=")
     help="The file to write: .npy (float32), or .csv or .parquet with one row per sample. For a "
     "language model's replies also .xlsx, .tsv or .jsonl.",
 )  # fmt: skip
+@overwrite_option
 @click.option(
     "--reply-length", type=Integer(1), metavar="TOKENS", show_default="256",
     help="The most tokens in a language model's reply, unless that is a label.",
@@ -63,6 +74,7 @@ def infer(
     name: str,
     sources: tuple[str, ...],
     output: Path,
+    overwrite: bool,
     reply_length: int | None,
     local: bool | None,
     common: CommonOptions,
@@ -107,8 +119,9 @@ def infer(
         if where := network.who_answers():
             click.echo(where, err=True)
         if has_replies:
-            _write_replies(network, sources, output, reply_length, common)
+            _write_replies(network, sources, output, reply_length, common, overwrite=overwrite)
         else:
+            check_output(output, overwrite=overwrite, inputs=_input_paths(sources))
             _write_outputs(network, _read(sources) if x is None else x, output, common)
 
 
@@ -125,6 +138,8 @@ def _write_replies(
     output: Path,
     reply_length: int | None,
     common: CommonOptions,
+    *,
+    overwrite: bool,
 ) -> None:
     if len(sources) > 1:
         raise UsageError("give a language model one --input, or a pattern such as 'new/*.csv'")
@@ -138,7 +153,9 @@ def _write_replies(
 
     try:
         with ProgressBar("rows") as bar:
-            found = network.infer_table(sources[0], output, progress=show, **options)
+            found = network.infer_table(
+                sources[0], output, overwrite=overwrite, progress=show, **options
+            )
     except BaseException:
         if done:
             kept = counted(done, "finished row")
@@ -221,17 +238,34 @@ def _write_outputs(network: Network, x: Any, output: Path, common: CommonOptions
 
 def _read(sources: tuple[str, ...]) -> Any:
     """Opens --input: one array or a dict of them. A dataset stays a reference for now."""
+    arrays = {name: _read_one(ref) for name, ref in _references(sources).items()}
+    return arrays.get(None, arrays)
+
+
+def _references(sources: Sequence[str]) -> dict[str | None, str]:
+    """The references of --input by their names, which is None for a single one without."""
     if len(sources) == 1 and (os.path.exists(sources[0]) or not _NAMED.match(sources[0])):
-        return _read_one(sources[0])
-    arrays = {}
+        return {None: sources[0]}
+    references: dict[str | None, str] = {}
     for source in sources:
-        name, found, path = source.partition("=")
-        if not found or name in arrays:
+        name, found, ref = source.partition("=")
+        if not found or name in references:
             raise UsageError(
                 f"--input {source}: with several inputs, give each once as NAME=FILE.npy"
             )
-        arrays[name] = _read_one(path)
-    return arrays
+        references[name] = ref
+    return references
+
+
+def _input_paths(sources: Sequence[str]) -> Iterator[Path]:
+    """The local files and folders that --input names."""
+    from p2pnet.data.references import parse_reference
+    from p2pnet.net.object_store import path_of
+
+    for ref in _references(sources).values():
+        place = parse_reference(ref).place
+        path = str(path_of(place)) if place.startswith("file:") else os.path.expanduser(place)
+        yield from map(Path, (path, *glob.glob(path, recursive=True)))
 
 
 def _read_one(ref: str) -> Array | TrainingData:

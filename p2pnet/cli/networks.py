@@ -20,6 +20,7 @@ from p2pnet.cli.options import (
     SectionedCommand,
     client_options,
     option,
+    overwrite_option,
 )
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UsageError
@@ -225,6 +226,7 @@ def _commit_line(row: dict[str, Any]) -> str:
     help="The file to write: .safetensors, .npz, .pt or .onnx. For an imported model, also .gguf, "
     "or a new directory for transformers (an adapter: for peft).",
 )  # fmt: skip
+@overwrite_option
 @click.option("--merge", is_flag=True, help="Merge an adapter into the model; .gguf implies it.")
 @click.option(
     "--weights", type=WEIGHT_FORMAT, metavar="FORMAT",
@@ -245,6 +247,7 @@ def _commit_line(row: dict[str, Any]) -> str:
 def export(
     name: str,
     output: Path,
+    overwrite: bool,
     merge: bool,
     weights: str | None,
     step: int | None,
@@ -279,7 +282,13 @@ def export(
         if step and network.info.charter:
             network, step = client.network(f"{name}@{step}"), None
         written = network.export(
-            output, step, sign=key_file or "", merge=merge, weights=weights or "", progress=bar.show
+            output,
+            step,
+            sign=key_file or "",
+            merge=merge,
+            weights=weights or "",
+            overwrite=overwrite,
+            progress=bar.show,
         )
     digest, signed = written.model_digest, signed_digest(network.info)
     signature = "" if key_file is None else f" Signed: {signature_path(output)}."

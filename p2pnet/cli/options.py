@@ -237,6 +237,11 @@ class NewFile(AnyPath):
         return path
 
 
+overwrite_option = click.option(
+    "--overwrite", is_flag=True, help="Replace the output file if it exists, unless it is an input."
+)
+
+
 def _quiet_for_json(_: click.Context, __: click.Parameter, as_json: bool) -> bool:
     if as_json:
         still_working.stop()

@@ -8,7 +8,8 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import Command, Integer, NewFile, json_option, option
+from p2pnet.base.output_files import check_output
+from p2pnet.cli.options import Command, Integer, NewFile, json_option, option, overwrite_option
 from p2pnet.cli.output import print_result
 
 
@@ -36,6 +37,7 @@ from p2pnet.cli.output import print_result
 @click.option(
     "--output", type=NewFile(), help="With --community: keep the model as this GGUF file."
 )
+@overwrite_option
 @json_option
 def demo(
     nodes: int,
@@ -46,6 +48,7 @@ def demo(
     model: str,
     switch_off: bool,
     output: Path | None,
+    overwrite: bool,
     as_json: bool,
 ) -> None:
     """Train on a local swarm while three of its nodes are killed.
@@ -77,6 +80,8 @@ def demo(
     if community:
         if nodes != 5 or no_kill or faulty_host:
             raise click.UsageError("--community takes none of --nodes, --no-kill and --faulty-host")
+        if output is not None:
+            check_output(output, overwrite=overwrite)
         return _community_demo(model, internet, switch_off, output, as_json)
     if model or switch_off or output:
         raise click.UsageError("--model, --switch-off and --output need --community")

@@ -110,7 +110,8 @@ class _Story:
             # The job was stopped at an arbitrary step, on which the demo's end must not depend.
             type_(FOUNDER, "propose", "--release", "latest", "--of", network, "--no-compare")
             after = self._ask(COMMUNITY)
-            exported = type_(CONTRIBUTOR, "export", COMMUNITY, "--output", str(output))
+            to_file = "--output", str(output), "--overwrite"  # the command has checked that
+            exported = type_(CONTRIBUTOR, "export", COMMUNITY, *to_file)
         result = {
             "charter": created["charter"],
             "link": created["link"],

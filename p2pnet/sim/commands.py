@@ -8,7 +8,8 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.options import Command, Integer, NewFile, json_option
+from p2pnet.base.output_files import check_output
+from p2pnet.cli.options import Command, Integer, NewFile, json_option, overwrite_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 
@@ -48,6 +49,7 @@ def _list_scenarios(context: click.Context, _: click.Parameter, wanted: bool) ->
     "--plot", "plot_file", type=NewFile(), metavar="FILE",
     help="Plot a single run (except `swarm`) to a file such as sim.png. Needs matplotlib.",
 )  # fmt: skip
+@overwrite_option
 @click.option(
     "--list", is_flag=True, is_eager=True, expose_value=False, callback=_list_scenarios,
     help="List the scenarios and their options.",
@@ -60,6 +62,7 @@ def sim(
     options: tuple[str, ...],
     as_json: bool,
     plot_file: Path | None,
+    overwrite: bool,
 ) -> None:
     """Run a fault scenario in the deterministic simulator.
 
@@ -83,6 +86,7 @@ def sim(
     failed = 0
     try:
         if plot_file is not None:  # fail now, not after a run of minutes
+            check_output(plot_file, overwrite=overwrite)
             check_can_plot(plot_file)
         gc.set_threshold(100_000)  # the default cycle collection costs a tenth of the run time
         for number in range(seed, seed + seeds):

@@ -100,7 +100,7 @@ def test_available_outputs_are_written_and_missing_ones_listed(
     y = np.load(tmp_path / "y.npy")
     assert np.isnan(y[3:5]).all()
     np.testing.assert_array_equal(y[[0, 1, 2, 5]], 2 * x[[0, 1, 2, 5]])
-    shown = run(infer, *given)
+    shown = run(infer, *given, "--overwrite")
     assert "samples 3 to 4 are missing: the dog ate it" in shown.stderr
     assert "4 samples in" in shown.stdout
 
@@ -156,6 +156,8 @@ def test_classes_are_written_by_name(network: FakeNetwork, tmp_path: Path) -> No
     np.save(tmp_path / "x.npy", np.array([[0, 1], [1, 0], [0, 0], [9, 9], [9, 9]], np.float32))
     given = ["net", "--input", str(tmp_path / "x.npy"), "--output", str(tmp_path / "y.csv")]
     assert isinstance(run(infer, *given).exception, UnreachableError)
+    assert "exists already" in str(run(infer, *given).exception)
+    given.append("--overwrite")
     assert (tmp_path / "y.csv").read_text().splitlines() == [
         "label,probability", "'=dog,0.8808", "cat,0.8808", "cat,0.5000", ",", ",",
     ]  # fmt: skip
@@ -177,6 +179,23 @@ def test_output_may_be_a_table(network: FakeNetwork, tmp_path: Path) -> None:
     rows = parquet.read_table(tmp_path / "y.parquet").to_pylist()
     assert rows[3] == {"label": None, "probability": None}
     assert {row["label"] for row in rows if row["label"]} <= {"cat", "=dog"}
+
+
+@pytest.mark.parametrize("spelling", ["{}/x.npy", "x={}/x.npy", "{}/./x.npy"])
+def test_an_input_is_never_replaced(network: FakeNetwork, tmp_path: Path, spelling: str) -> None:
+    x = write(path := tmp_path / "x.npy")
+    source = spelling.format(tmp_path)
+    done = run(infer, "net", "--input", source, "--output", str(path), "--overwrite")
+    assert "is the input" in str(done.exception)
+    np.testing.assert_array_equal(np.load(path), x)
+
+
+@pytest.mark.parametrize("name", ["x.csv", "x.csv[:1]", "x.csv#columns=a,b", "*.csv"])
+def test_an_input_table_is_never_replaced(network: FakeNetwork, tmp_path: Path, name: str) -> None:
+    (path := tmp_path / "x.csv").write_text("a,b\n1,2\n")
+    done = run(infer, "net", "--input", f"{tmp_path}/{name}", "--output", str(path), "--overwrite")
+    assert "is the input" in str(done.exception)
+    assert path.read_text() == "a,b\n1,2\n"
 
 
 def test_several_inputs_need_their_names(network: FakeNetwork, tmp_path: Path) -> None:

@@ -56,6 +56,8 @@ async def write_checkpoint(
     weights: str = "",
     verify: Callable[[str], object] = lambda digest: None,
     progress: Callable[[int, int], object] = lambda done, total: None,
+    *,
+    overwrite: bool = False,
 ) -> Exported:
     """Writes a GGUF file with its Modelfile and licence for a .gguf path, or else a directory.
 
@@ -64,6 +66,7 @@ async def write_checkpoint(
         weights: their format; by default float32 in a directory, and as in `merged_graph` in GGUF.
         verify: called with the model digest; if it raises, nothing is written.
         progress: called with the number of tensors that are written, and their total.
+        overwrite: replace an existing GGUF file, and the files that belong to it.
 
     Raises:
         UsageError: the path is in use, or the format cannot represent the model.
@@ -78,7 +81,8 @@ async def write_checkpoint(
     else:
         writer = await asyncio.to_thread(DirectoryWriter, graph, stream.groups, files, weights)
     waiting, arrived = deque(writer.tensors), dict[str, MergedWeight]()
-    with staged(path, writer.size_bytes, is_file=is_file) as temporary, closing(writer):
+    staging = staged(path, writer.size_bytes, is_file=is_file, overwrite=overwrite)
+    with staging as temporary, closing(writer):
         writer.begin(temporary)  # not in a thread, which could create files after a cancellation
         while waiting:
             if all(param.name in arrived for param in waiting[0].params):
@@ -91,8 +95,12 @@ async def write_checkpoint(
         verify(digest := await stream.digest())
     exported = Exported(writer.mapped(path), len(writer.tensors), digest)
     if is_file:
-        await asyncio.to_thread(Provenance.of(files).write_license_beside, path)
-        exported.modelfile = await asyncio.to_thread(write_modelfile, path, files)
+        await asyncio.to_thread(
+            Provenance.of(files).write_license_beside, path, overwrite=overwrite
+        )
+        exported.modelfile = await asyncio.to_thread(
+            write_modelfile, path, files, overwrite=overwrite
+        )
     return exported
 
 

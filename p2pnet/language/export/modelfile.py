@@ -49,7 +49,9 @@ _TEMPLATE = """\
 {{- if ne $last "assistant" }}%(end)s{{ end }}"""
 
 
-def write_modelfile(model: Path, files: Mapping[str, str]) -> Path | None:
+def write_modelfile(
+    model: Path, files: Mapping[str, str], *, overwrite: bool = False
+) -> Path | None:
     """Writes MODEL.Modelfile beside a chat model's GGUF file; warns if that is impossible."""
     tokenizer = PretrainedTokenizer(files)
     if not tokenizer.converses:
@@ -61,7 +63,7 @@ def write_modelfile(model: Path, files: Mapping[str, str]) -> Path | None:
         lines += [f"PARAMETER {_PARAMETERS[key]} {to:g}" for key, to in sampling.items()]
         if text := Provenance.of(files).license_text:
             lines.append(f'LICENSE """{_quotable(text)}"""')
-        return write_beside(model, "Modelfile", "\n".join([*lines, ""]))
+        return write_beside(model, "Modelfile", "\n".join([*lines, ""]), overwrite=overwrite)
     except (UsageError, OSError) as error:
         logger.warning(
             "%s.Modelfile is not written, so Ollama may use other prompts: %s", model, error

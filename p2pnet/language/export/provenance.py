@@ -159,11 +159,11 @@ class Provenance:
         if self.conditions:
             logger.warning("%s", self.conditions)
 
-    def write_license_beside(self, model: Path) -> None:
+    def write_license_beside(self, model: Path, *, overwrite: bool = False) -> None:
         """Writes MODEL.LICENSE and so on for an exported file; warns if that is impossible."""
         for name, text in self.license_files.items():
             try:
-                write_beside(model, name, text)
+                write_beside(model, name, text, overwrite=overwrite)
             except (UsageError, OSError) as error:
                 logger.warning("%s.%s is not written: %s", model, name, error)
 

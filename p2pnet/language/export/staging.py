@@ -1,4 +1,4 @@
-"""Creates an exported file or directory completely or not at all, and never over another."""
+"""Creates an exported file or directory completely or not at all."""
 
 from __future__ import annotations
 
@@ -8,28 +8,33 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from p2pnet.base.output_files import check_output
 from p2pnet.base.units import format_size
 from p2pnet.errors import ResourceError, UsageError, file_errors
 from p2pnet.platforms import files
 
 
-def check_unused(path: Path, *, is_file: bool = False) -> None:
-    """Raises UsageError unless the path is absent, or is an empty directory where one is wanted."""
-    if is_file and path.exists():
-        raise UsageError(f"{path} exists already: delete it, or give another name")
-    if path.exists() and (not path.is_dir() or any(path.iterdir())):
+def check_unused(path: Path, *, is_file: bool = False, overwrite: bool = False) -> None:
+    """Raises UsageError as `check_output` does. A directory must always be absent or empty."""
+    if is_file and not path.is_dir():
+        check_output(path, overwrite=overwrite)
+    elif is_file:
+        raise UsageError(f"{path} is a directory: give the name of a file")
+    elif path.exists() and (not path.is_dir() or any(path.iterdir())):
         raise UsageError(f"{path} is not empty: give a new directory")
 
 
 @contextmanager
-def staged(path: Path, size_bytes: int = 0, *, is_file: bool = False) -> Iterator[Path]:
+def staged(
+    path: Path, size_bytes: int = 0, *, is_file: bool = False, overwrite: bool = False
+) -> Iterator[Path]:
     """Yields a temporary path, at which the caller creates what is then moved to `path`.
 
     Raises:
         UsageError: `path` is in use.
         ResourceError: it cannot be written, or its disk has less than `size_bytes` free.
     """
-    check_unused(path, is_file=is_file)
+    check_unused(path, is_file=is_file, overwrite=overwrite)
     # An existing directory stays, since it may be a mount point or someone's working directory.
     folder = path if path.is_dir() else path.parent
     with file_errors(f"{path} cannot be written"):
@@ -49,24 +54,25 @@ def staged(path: Path, size_bytes: int = 0, *, is_file: bool = False) -> Iterato
             if folder == path:
                 _move_into(path, made)
             else:
-                check_unused(path, is_file=is_file)
+                check_unused(path, is_file=is_file, overwrite=overwrite)
                 files.replace(made, path)
         files.sync_folder(folder)
 
 
-def write_beside(model: Path, suffix: str, text: str) -> Path:
+def write_beside(model: Path, suffix: str, text: str, *, overwrite: bool) -> Path:
     """Writes MODEL.SUFFIX. Raises OSError, or UsageError if it exists with another text."""
     path = model.with_name(f"{model.name}.{suffix}")
-    if not path.exists():
+    if overwrite or not path.exists():
         path.write_bytes(text.encode())
     elif path.read_bytes() != text.encode():
-        raise UsageError("another file has that name; delete both files, and export again")
+        raise UsageError("another file has that name; export again with --overwrite")
     return path
 
 
 def _move_into(directory: Path, made: Path) -> None:
     names = sorted(entry.name for entry in made.iterdir())
     for name in names:
-        check_unused(directory / name, is_file=True)
+        if (directory / name).exists():
+            raise UsageError(f"{directory} is not empty: give a new directory")
     for name in names:
         files.replace(made / name, directory / name)

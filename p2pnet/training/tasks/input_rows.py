@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -10,6 +9,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from p2pnet.base.output_files import check_output, is_same_file
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.text import encoding_of
 from p2pnet.data.column_selection import Selection, unique_names
@@ -48,16 +48,18 @@ class InputTable:
 
     Args:
         names: what the model remembers.
-        output: must not be one of its files.
+        output, overwrite: see `check_output`.
         downloads: deletes any downloaded file.
 
     Attributes:
         names: the model's table that these rows belong to.
     """
 
-    def __init__(self, ref: str, names: Names, output: Path, downloads: ExitStack) -> None:
+    def __init__(
+        self, ref: str, names: Names, output: Path, downloads: ExitStack, overwrite: bool
+    ) -> None:
         named = with_files(parse_reference(ref), held_out=True)
-        files = _without(output, _files(named, downloads))
+        files = _inputs_for(output, _files(named, downloads), overwrite=overwrite)
         wanted, self._range = named.choice.columns or names.columns, named.rows or slice(None)
         self._tables = [
             Table(path, name, wanted, sheet=named.choice.sheet, has_names=named.choice.has_names)
@@ -112,16 +114,13 @@ def _rows_of(table: Table, used: Sequence[str]) -> Iterator[InputRow]:
             yield InputRow(place, cells, cells)
 
 
-def _without(output: Path, files: Mapping[str, Path]) -> Mapping[str, Path]:
-    """A pattern may match the output of an unfinished run, but no input may be overwritten."""
-    others = {
-        name: path
-        for name, path in files.items()
-        if not (os.path.exists(output) and os.path.exists(path) and output.samefile(path))
-    }
-    if len(others) < len(files) and not (others and journal_path(output).exists()):
-        raise UsageError(f"{output} is the input: choose another output")
-    return others
+def _inputs_for(output: Path, files: Mapping[str, Path], *, overwrite: bool) -> Mapping[str, Path]:
+    """Checks the output. That of an unfinished run is written again, and a pattern skips it."""
+    if is_unfinished := journal_path(output).exists():
+        others = {name: path for name, path in files.items() if not is_same_file(output, path)}
+        files = others or files
+    check_output(output, overwrite=overwrite or is_unfinished, inputs=files.values())
+    return files
 
 
 def _files(named: Reference, downloads: ExitStack) -> Mapping[str, Path]:

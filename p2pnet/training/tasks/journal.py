@@ -74,11 +74,11 @@ def journal_path(output: Path) -> Path:
 
 
 @contextmanager
-def journal_of(output: Path, settings: Mapping[str, Any]) -> Iterator[Journal]:
+def journal_of(output: Path, settings: Mapping[str, Any], *, overwrite: bool) -> Iterator[Journal]:
     """Opens or creates an output's journal, and deletes it once the output is finished.
 
     Raises:
-        UsageError: it is in use, or has replies for other settings.
+        UsageError: it is in use, or has replies for other settings and `overwrite` is not set.
         OSError: it cannot be written.
     """
     path, header = journal_path(output), {"format": _FORMAT, **settings}
@@ -89,10 +89,10 @@ def journal_of(output: Path, settings: Mapping[str, Any]) -> Iterator[Journal]:
             raise UsageError(f"another run is writing {output}: wait until it ends") from None
         file.seek(0)
         if _parsed(file.readline()) != header:
-            if file.readline():
+            if file.readline() and not overwrite:
                 raise UsageError(
                     f"{output} was begun with other weights, columns or reply length: choose "
-                    f"another output, or delete {path} to start again"
+                    "another output, or start again with --overwrite (in Python, overwrite=True)"
                 )
             file.seek(0)
             file.truncate()

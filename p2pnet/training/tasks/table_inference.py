@@ -36,13 +36,15 @@ async def infer_table(
     output: Path,
     tokens: int,
     progress: Callable[[int, int], object],
+    *,
+    overwrite: bool,
 ) -> InferredTable:
     """See `AsyncNetwork.infer_table`."""
     began_s, done, resumed = loop_time(), 0, 0
     problems, missing = Counter[str | None](), list[dict[str, Any]]()
     with file_errors(f"{output} cannot be written"), ExitStack() as stack:
         with working("reading the input"):
-            table = await cancellable(InputTable, ref, model.names, output, stack)
+            table = await cancellable(InputTable, ref, model.names, output, stack, overwrite)
         layout, given = table.layout, list(table.layout.types)
         layout.types[_unused(table.columns.reply or "reply", layout.types)] = {str}
         if labels := table.names.classes:
@@ -52,7 +54,7 @@ async def infer_table(
         settings["columns"] = list(table.columns.inputs)
         if model.names.others:
             settings["label"] = table.names.reply
-        journal = stack.enter_context(journal_of(output, settings))
+        journal = stack.enter_context(journal_of(output, settings, overwrite=overwrite))
         write = stack.enter_context(writer)
 
         progress(0, layout.rows)

@@ -69,6 +69,7 @@ def upgrade(machines: Sequence[Machine]) -> int:
 
 def exported(machine: Machine, name: str, folder: Path) -> bytes:
     file = folder / "exported.safetensors"
+    file.unlink(missing_ok=True)  # earlier releases have no --overwrite
     machine.ask_when_back("export", name, "--output", file)
     return file.read_bytes()
 

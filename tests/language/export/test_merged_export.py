@@ -148,6 +148,13 @@ def test_a_failed_export_leaves_nothing(llama: Tuned, name: str, tmp_path: Path)
     attempt()
     with pytest.raises(UsageError, match=r"is not empty|exists already"):
         attempt()
+    if name.endswith(".gguf"):
+        (tmp_path / name).write_text("an earlier model")
+        attempt(overwrite=True)
+        assert (tmp_path / name).read_bytes().startswith(b"GGUF")
+    else:
+        with pytest.raises(UsageError, match="is not empty"):
+            attempt(overwrite=True)
 
 
 def small_update(kind: str, size: float) -> MergedWeight:

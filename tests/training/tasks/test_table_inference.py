@@ -67,7 +67,7 @@ async def test_every_row_is_written_beside_its_columns(tmp_path):
         first, last = [reply async for reply in model.replies(["a", "b"])]
         again = await model.infer_table(f"{output}[:1]", tmp_path / "again.jsonl")
         with pytest.raises(UsageError, match="is the input"):
-            await model.infer_table(source, source)
+            await model.infer_table(source, source, overwrite=True)
         with pytest.raises(UsageError, match="no column 'body'"):
             await model.infer_table(source, output, columns="body")
     rows = read(output)
@@ -77,6 +77,20 @@ async def test_every_row_is_written_beside_its_columns(tmp_path):
     assert float(rows[0]["probability"]) == pytest.approx(first["probability"], abs=1e-3)
     assert (found["empty"], found["too_long"], found["missing"][0]["first"]) == (1, 1, 2)
     assert again["added"] == ["predicted_category", "predicted_probability"]
+
+
+@pytest.mark.usefixtures("one_by_one")
+async def test_an_existing_output_is_replaced_only_on_request(tmp_path):
+    source, output = table(tmp_path / "in.csv", TEXTS), tmp_path / "out.csv"
+    output.write_text("corrected by hand")
+    async with classifier(tmp_path) as model:
+        with pytest.raises(UsageError, match="exists already"):
+            await model.infer_table(source, output)
+        assert output.read_text() == "corrected by hand"
+        with pytest.raises(StopError):
+            await model.infer_table(source, output, overwrite=True, progress=stop_at_five)
+        found = await model.infer_table(source, output, columns="mail", overwrite=True)
+    assert (found["rows"], found["resumed"]) == (len(TEXTS), 0)
 
 
 async def trained_on(model, path, **tables):
@@ -119,7 +133,7 @@ async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path, caplog)
         for source, name, labels in (
             (teams, "team", ["late, wet", "lost"]), (moods, "mood", ["bad", "good"]),
         ):  # fmt: skip
-            await tuned.infer_table(source, output)
+            await tuned.infer_table(source, output, overwrite=True)
             assert {row[f"predicted_{name}"] for row in read(output)} <= {*labels}
             assert [
                 reply["text"] in labels async for reply in tuned.replies(["a"], label=name)
@@ -160,7 +174,10 @@ async def test_a_run_resumes_without_asking_finished_rows_again(tmp_path, monkey
         journal.write_bytes(kept)
         table(source, [*TEXTS[:2], "changed", *TEXTS[3:6]])
         assert (await model.infer_table(source, output))["resumed"] == 4
-        with journal_of(output, {}), pytest.raises(UsageError, match="another run"):
+        with (
+            journal_of(output, {}, overwrite=False),
+            pytest.raises(UsageError, match="another run"),
+        ):
             await model.infer_table(source, output)
 
 
@@ -211,7 +228,7 @@ async def test_columns_keep_their_headings(tmp_path):
     async with classifier(tmp_path) as model:
         for header in ("#,text,a,b", ",text,Remark,Remark", "# ticket,text,a,"):
             source.write_text(f"{header}\nT-17,lost card,x,y\n")
-            await model.infer_table(source, output)
+            await model.infer_table(source, output, overwrite=True)
             first, second = output.read_text().splitlines()
             assert first == f"{header},category,probability"
             assert second.startswith("T-17,lost card,x,y,")
@@ -230,7 +247,7 @@ async def test_a_workbook_is_copied_with_its_types_and_formats(tmp_path):
         for suffix in ("xlsx", "csv", "jsonl"):
             await model.infer_table(source, tmp_path / f"out.{suffix}")
         with pytest.raises(UsageError, match="cell G3, has the error #N/A"):
-            await model.infer_table(source, tmp_path / "out.csv", columns="customer")
+            await model.infer_table(source, tmp_path / "other.csv", columns="customer")
     sheet = openpyxl.load_workbook(tmp_path / "out.xlsx").active
     assert [list(row[:7]) for row in sheet.values] == [header, [None] * 7, cells]
     assert [cell.number_format for cell in sheet[3][2:5]] == ["00000", "0%", "dd.mm.yyyy"]
