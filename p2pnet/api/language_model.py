@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from p2pnet.api.network_inference import NetworkInference
 from p2pnet.api.network_weights import NetworkWeights
+from p2pnet.base.keys import sha256
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import GGUF, Exported
 from p2pnet.client.inference.recipients import Recipients
@@ -199,10 +200,18 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.training.tasks.table_inference import infer_table
 
         ref = with_choice(str(source), label, [columns] if isinstance(columns, str) else columns)
-        model, network_id = await self._task_model(reply_length), self.info.network_id
+        model, weights = await self._task_model(reply_length), await self._weights_digest()
         return await infer_table(
-            model, network_id, ref, Path(output), reply_length, progress, overwrite=overwrite
+            model, weights, ref, Path(output), reply_length, progress, overwrite=overwrite
         )
+
+    async def _weights_digest(self) -> str:
+        """Identifies the last commit's weights without a download. A step may be trained twice."""
+        digests = [self.info.network_id.encode()]  # which suffices for a frozen network
+        if (await self.graph()).trainable:
+            states = (await self.status()).states
+            digests += [states[vnode].digest for vnode in sorted(states)]
+        return sha256(b"".join(digests)).hex()
 
     async def _task_model(self, reply_length: int) -> TaskModel:
         from p2pnet.training.tasks.task_model import TaskModel

@@ -31,7 +31,7 @@ _TOO_LONG = "it is too long for the model's context, or for its host's memory"
 
 async def infer_table(
     model: TaskModel,
-    network_id: str,
+    weights: str,
     ref: str,
     output: Path,
     tokens: int,
@@ -39,7 +39,7 @@ async def infer_table(
     *,
     overwrite: bool,
 ) -> InferredTable:
-    """See `AsyncNetwork.infer_table`."""
+    """See `AsyncNetwork.infer_table`. `weights` identifies the model's, for a resumed run."""
     began_s, done, resumed = loop_time(), 0, 0
     problems, missing = Counter[str | None](), list[dict[str, Any]]()
     with file_errors(f"{output} cannot be written"), ExitStack() as stack:
@@ -50,7 +50,7 @@ async def infer_table(
         if labels := table.names.classes:
             layout.types[_unused("probability", layout.types)] = {float}
         writer = table_writer(output, layout)
-        settings = {"network": network_id, "step": model.step, "tokens": tokens}
+        settings: dict[str, Any] = {"weights": weights, "tokens": tokens}
         settings["columns"] = list(table.columns.inputs)
         if model.names.others:
             settings["label"] = table.names.reply

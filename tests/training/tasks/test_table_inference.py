@@ -5,6 +5,7 @@ import csv
 import json
 from contextlib import asynccontextmanager
 from datetime import datetime
+from functools import partial
 from unittest import mock
 
 import openpyxl
@@ -179,6 +180,27 @@ async def test_a_run_resumes_without_asking_finished_rows_again(tmp_path, monkey
             pytest.raises(UsageError, match="another run"),
         ):
             await model.infer_table(source, output)
+
+
+@pytest.mark.more
+async def test_a_run_does_not_resume_with_other_weights_of_the_same_step(tmp_path):
+    source, output = table(tmp_path / "in.csv", ["a", "x" * 9000]), tmp_path / "out.csv"
+
+    async def teach(reply):
+        rows = [{"question": "a", "answer": reply}] * 2
+        await tuned.train(rows, batch_size=2)
+        return (await tuned.status()).committed_step
+
+    async with imported(tmp_path) as (_, model):
+        tuned = await model.adapter(2)
+        infer = partial(tuned.infer_table, source, output, columns="text", reply_length=1)
+        first, second = await teach("x"), await teach("x")
+        await infer()
+        assert (await infer())["resumed"] == 1
+        await tuned.revert(first)
+        assert await teach("y") == second
+        with pytest.raises(UsageError, match="begun with other weights"):
+            await infer()
 
 
 async def test_a_failure_loses_no_row_that_finished_before_its_turn(tmp_path):
