@@ -21,8 +21,13 @@ from p2pnet.base.output_files import check_output
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported, signature_path
 from p2pnet.errors import UsageError
-from p2pnet.graph.adapters import adapted_modules, adapted_modules_text, has_experts
-from p2pnet.training.continuation import adapter_to_continue
+from p2pnet.graph.adapters import adapted_modules, adapted_modules_text, adapter_name, has_experts
+from p2pnet.training.continuation import (
+    adapter_to_continue,
+    check_resumable,
+    interrupted_continuation,
+    wait_for_name,
+)
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.intake import Data, recognize, whole_dataset, with_batch_size
 from p2pnet.training.fine_tuning import (
@@ -70,7 +75,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         weights have learned data that was withdrawn, a new adapter starts from the base model.
 
         If a community's mix has only a few new examples, a new adapter continues that of the
-        current release. With `resume=False` it starts from the base model all the same.
+        current release. With `resume=False` it starts from the base model all the same, and
+        replaces such an adapter whose training was interrupted.
 
         Args:
             data: one or several references as for `--data`, a list of records, or a Hugging Face
@@ -135,6 +141,16 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             base = self if start is self.info else type(self)(self._client, start)
             model = await with_timeout(BaseModel.of(session, start))
             settings = await resolve(session, model, request, source)
+            name = adapter_name(model.graph, settings)
+            if interrupted := await interrupted_continuation(session, name):
+                earlier, log = interrupted
+                if resumes:
+                    await check_resumable(session, log, source)
+                else:
+                    logger.warning("the interrupted %s starts again, from %s", name, start.name)
+                    await type(self)(self._client, earlier).cancel("it starts again")
+                    await wait_for_name(session, name)
+                    settings = await resolve(session, model, request, source)
             last = resumes and await adapter_to_continue(session, model, settings, request, source)
             if last:
                 made = await last.submit(session, self._network.owner(), start, model, settings)

@@ -197,7 +197,8 @@ _SECTIONS = {
 @click.option(
     "--again", is_flag=True,
     help="Start over, even if the same command was interrupted. A community's new adapter then "
-    "starts from the base model, however little is new.",
+    "starts from the base model, however little is new, and replaces an interrupted one that "
+    "continued the release's.",
 )  # fmt: skip
 @traced
 @client_options

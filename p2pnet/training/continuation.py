@@ -14,13 +14,14 @@ from functools import partial
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.text import counted
+from p2pnet.client.connection import RetryBudget
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.provenance import inheritance_from, withdrawn_provenance
 from p2pnet.client.release_checks import committed
 from p2pnet.client.releases import find_release
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.withdrawals import with_withdrawals
-from p2pnet.errors import NotFoundError, RefusedError
+from p2pnet.errors import NotFoundError, RefusedError, UnreachableError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
@@ -28,7 +29,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.history import History
-from p2pnet.log.jobs import DONE
+from p2pnet.log.jobs import DONE, Job
 from p2pnet.log.unverified_updates import unverified_of
 from p2pnet.log.verdicts import quarantine_ends
 from p2pnet.training.data.new_examples import changes_since
@@ -41,6 +42,8 @@ from p2pnet.v1.log_pb2 import Commit, Continuation, UnverifiedUpdates
 from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
+
+NAME_FREE_S = 180.0  # well over the TTL of a cancelled network's records
 
 
 class _NotContinuedError(Exception):
@@ -125,6 +128,55 @@ async def adapter_to_continue(
     return ContinuedAdapter(terms, found, weights, commit)
 
 
+async def interrupted_continuation(
+    session: Session, name: str
+) -> tuple[NetworkInfo, History] | None:
+    """The adapter of this name, if it continues a release's, and its first job is unfinished.
+
+    None while that job runs, or once the current release was made from it.
+    """
+    community = await session.community()
+    if community is None or (network := await session.look_up(name)) is None:
+        return None
+    log = await history_of(session, network)
+    if log.genesis is None or not log.genesis.inherited.provenance.HasField("continued"):
+        return None
+    if community.release and community.release.of in network.lineage:
+        return None
+    if (job := log.job) and (job.is_unfinished or job.begin.after_step or _is_done(job)):
+        return None
+    return network, log
+
+
+def _is_done(job: Job) -> bool:
+    return job.end is not None and job.end.state == DONE
+
+
+async def check_resumable(session: Session, log: History, data: TrainingData) -> None:
+    """Raises UsageError unless `data` has all that an `interrupted_continuation` has learned."""
+    assert log.genesis is not None
+    graph, terms = from_json(log.genesis.graph), log.genesis.inherited.provenance.continued
+    has_trained = log.commit is not None and log.commit.step > 0
+    learned = log.job.begin.dataset if log.job and has_trained else terms.dataset
+    try:
+        if not (await changes_since(session, graph, data, learned)).has_lost_any:
+            return
+        why = "has learned examples that the data no longer has"
+    except (NotFoundError, RefusedError):
+        why = "what it has learned is no longer stored"
+    raise UsageError(
+        f"{graph.name} began with the adapter of {terms.release}, and {why}: start from the base "
+        "model with --again (in Python, resume=False)"
+    )
+
+
+async def wait_for_name(session: Session, name: str) -> None:
+    """Waits until a cancelled network's DHT records have expired, so that its name is free."""
+    patience = RetryBudget(f"the name {name} to become free", NAME_FREE_S)
+    while await session.look_up(name):
+        await patience.wait(UnreachableError("peers still know the cancelled network"))
+
+
 async def _is_usual_job(
     session: Session, graph: CompiledGraph, request: FineTuning, data: TrainingData
 ) -> bool:
@@ -153,7 +205,7 @@ def _finished_commit(log: History, release: Release) -> Commit:
     assert log.genesis is not None
     job, commit = log.job, log.restorable.get(release.step)
     if not (
-        job and commit and job.end and job.end.state == DONE
+        job and commit and _is_done(job)
         and (job.begin.after_step, job.last_step) == (0, release.step)
         and job.begin.HasField("facts")
         and job.begin.rehearsal.keeps_base == log.genesis.inherited.provenance.HasField("continued")

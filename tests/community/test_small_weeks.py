@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -177,6 +178,49 @@ async def test_any_other_week_starts_from_the_base(
         assert await starts_from_base("is not the result of one default job on facts")
         await club.save(dict(list(FIRST.items())[4:]) | {"hhh?": "no"})  # which takes "7" back
         assert await starts_from_base("has learned data that was withdrawn")
+
+
+@pytest.mark.parametrize("steps", [None, 1], ids=["before its job", "after a commit"])
+async def test_an_interrupted_week_resumes_only_as_the_same_work(
+    tmp_path: Path, steps: int | None
+) -> None:
+    async with after_a_week(tmp_path) as club:
+        await club.add("more", {"iii?": "8"})
+        begin = partial(club.base.fine_tune, adapter=ADAPTER, name="week2", detach=True)
+        if steps is None:
+            interrupt = mock.patch.object(AsyncNetwork, "begin_job", side_effect=InterruptedError)
+            with interrupt, pytest.raises(InterruptedError):
+                await begin()
+        else:
+            slow_down(club.swarm["a"], 1.0)
+            tuned = await begin()
+            while (await tuned.status()).committed_step < steps:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            await tuned.stop_job()
+        await club.base._prepare_fine_tuning(None, adapter=ADAPTER, name="week2")  # it may resume
+
+        await club.founder.propose(remove_data="faq")
+        with pytest.raises(UsageError, match=r"examples that the data no longer has: .* --again"):
+            await begin()
+        with outlasting_records(club, 60):
+            again = await begin(resume=False)
+        log = await history_of(club.founder.session, again.info)
+        assert not log.genesis.inherited.provenance.HasField("continued")
+        assert (log.job.begin.after_step, again.name) == (0, "week2")
+        assert (await club.founder.network("week2")).info.network_id == again.info.network_id
+
+
+def outlasting_records(club: Club, seconds: float) -> Any:
+    """As in a real DHT, a name is still found for a while after its network was cancelled."""
+    session, now = club.founder.session, asyncio.get_running_loop().time
+    look_up, until, seen = session.look_up, now() + seconds, dict[str, Any]()
+
+    async def stale(name: str, **options: Any) -> Any:
+        if found := await look_up(name, **options):
+            seen[name] = found
+        return seen.get(name) if now() < until else found
+
+    return mock.patch.object(session, "look_up", stale)
 
 
 def expired(dataset_id: str) -> Any:
