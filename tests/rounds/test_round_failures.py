@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from failing_hosts import break_hosts, network_for, outcome
@@ -11,7 +12,7 @@ from job_swarm import FedSwarm, ended, submitted
 from round_jobs import BATCH, ROUNDS, data
 
 from p2pnet.base.waits import REPORT_AFTER_S
-from p2pnet.errors import NotFoundError
+from p2pnet.errors import NotFoundError, ResourceError
 from p2pnet.log.jobs import DONE
 from p2pnet.rounds.host.round_trainer import RoundTrainer
 
@@ -44,6 +45,18 @@ async def test_rounds_wait_for_what_their_only_trainer_lacks(
             await asyncio.sleep(100)
             assert str(error) in (await network.job())["detail"]
         assert (await ended(network))["state"] == DONE
+
+
+async def test_a_job_begins_once_a_full_disk_has_room(tmp_path: Path) -> None:
+    full = ResourceError("it cannot be written: No space left on device")
+    async with FedSwarm(tmp_path, "a") as swarm:
+        network = await network_for(swarm, "rounds")
+        await network.begin_job(data(), batch_size=BATCH)
+        with mock.patch.object(swarm["a"].store, "put", side_effect=full):
+            await asyncio.sleep(100)
+            assert "No space left" in (await network.job())["detail"]
+        async with asyncio.timeout(100):
+            assert (await ended(network))["state"] == DONE
 
 
 @pytest.mark.parametrize("faulty", ["a", "b"])  # a is the orchestrator

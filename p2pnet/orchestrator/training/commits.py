@@ -43,7 +43,7 @@ class Commits:
     Attributes:
         going_to: the hosts that a migration adds; they get copies of the next snapshot.
         run_start: the step of the commit from which the current run began; 0 for none.
-        retry_at: when a failed append is retried.
+        retry_at: when a failed append or snapshot is retried.
         verifier: if set, two replicas store each state, and it compares them.
     """
 
@@ -58,6 +58,7 @@ class Commits:
         self.norms: tuple[float, ...] = ()  # gradient norms of the last steps before the snapshot
         self._signed = b""  # the journal that the pending commit refers to
         self._busy_replies = Counter[str]()  # for the current snapshot, by host
+        self._is_unstored = False  # a snapshot waits for `retry_at`
         self._timeout_scale = TimeoutScale()
 
     @property
@@ -68,7 +69,7 @@ class Commits:
     def begin_term(self) -> None:
         """Resets to the last commit."""
         self._network.uncommitted = ""
-        self.going_to, self.retry_at = (), None
+        self.going_to, self.retry_at, self._is_unstored = (), None, False
         self.journal.forget()
         self.retain_again()
 
@@ -97,6 +98,7 @@ class Commits:
         network, witnesses = self._network, self._witnesses()
         placement, term, trainer = network.placement, network.term, network.trainer
         self._busy_replies.clear()
+        self._is_unstored = False
         self._ask(self._snapshots.begin(placement, term, step, result, witnesses, trainer))
 
     def stored(
@@ -293,10 +295,16 @@ class Commits:
         network.emit("committed", step=step, epoch=network.term, slot=slot)
 
     def tick(self) -> None:
-        """Retries a failed append when that is due."""
+        """Retries a failed append, or the snapshot of `store_later`, when that is due."""
         if self.retry_at is not None and self._network.now >= self.retry_at:
             self.retry_at = None
+            if self._is_unstored and not self.busy:
+                self.store(self._network.committed_step, None)
             self._network.flush_log()
+
+    def store_later(self) -> None:
+        """Repeats a snapshot without new steps that hosts had no room for."""
+        self._is_unstored, self.retry_at = True, self._network.now + COMMIT_RETRY_S
 
     def not_committed(self, reason: str) -> None:
         """Handles a failed append. Steps continue, and are committed once a quorum is back."""

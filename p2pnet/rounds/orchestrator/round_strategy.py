@@ -96,8 +96,11 @@ class RoundStrategy(TrainingStrategy):
         """Handles a reply to a poll, or to a request to store or load states."""
         request = event.call.request
         if isinstance(request, vnode_pb2.SaveRequest):
-            if isinstance(self.commits.host_replied(event), Saved):
+            outcome = self.commits.host_replied(event)
+            if isinstance(outcome, Saved):
                 self._network.flush_log()
+            elif outcome is not None and self._network.history.commit is None:
+                self.commits.store_later()  # no round can start without that commit
         elif isinstance(request, vnode_pb2.LoadRequest):
             is_now = request.term == self._network.term
             if isinstance(event, m.HostFailed) and is_now:  # a recovery reloads the commit
