@@ -451,7 +451,7 @@ class AsyncClient(Governance, ModelImporter):
         Returns what `p2pnet data drop --json` prints. For data that a community has accepted, this
         is `withdraw_data`.
         """
-        return await drop(self.session, self.owner(), name)
+        return await drop(self.session, self.owner(), self._data_dir, name)
 
     async def withdraw_data(
         self, name: str = "", *, examples: Collection[int] | None = None, author: str = ""
@@ -470,7 +470,7 @@ class AsyncClient(Governance, ModelImporter):
             UsageError: you may not withdraw it, or it has no such examples.
             UnreachableError: no trusted node answers.
         """
-        return await withdraw(self.session, self.owner(), name, examples, author)
+        return await withdraw(self.session, self.owner(), self._data_dir, name, examples, author)
 
     async def jobs(self) -> list[dict[str, Any]]:
         """Lists each network's latest training job, as `p2pnet jobs --json` prints them."""

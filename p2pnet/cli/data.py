@@ -429,12 +429,14 @@ def withdraw(
 
     It needs no vote, and cannot be undone. The data leaves the training mix at once, and jobs on it
     are stopped. Every node deletes it, with its earlier versions and all that was made from it.
-    Your own files and saved examples stay.
+    An example also goes from your other datasets and your saved examples, and with it those that
+    have it as an earlier turn. Your own chats and files stay. The command is safe to repeat.
 
     \b
     JSON: datasets: [{"dataset_id", "name", "examples", "remainder"}]; examples is null for all,
         and remainder is the id under which the others stay
     jobs: the networks whose jobs are stopped
+    saved_examples: {"deleted", "shortened"}: how many of yours had it, or had it as an earlier turn
     and the other keys of `p2pnet data drop`
     """
     from p2pnet.community.dataset_withdrawal import report_lines

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -17,7 +18,8 @@ from p2pnet.client.session import Session
 from p2pnet.client.withdrawals import withdrawals
 from p2pnet.community.releases.withdrawn_weights import remains_lines, what_remains
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
-from p2pnet.language.feedback.withdrawing import Withdrawer
+from p2pnet.language.feedback.example_texts import ExampleTexts
+from p2pnet.language.feedback.withdrawing import Withdrawer, run_withdrawal
 from p2pnet.records.dataset_sources import copies_of, has_source
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.member_keys import resolve
@@ -28,33 +30,61 @@ logger = logging.getLogger(__name__)
 
 
 async def withdraw(
-    session: Session, user: KeyPair, name: str, examples: Collection[int] | None, person: str
+    session: Session,
+    user: KeyPair,
+    data_dir: Path,
+    name: str,
+    examples: Collection[int] | None,
+    person: str,
 ) -> dict[str, Any]:
     """Returns what `p2pnet data withdraw --json` prints. Raises as `AsyncClient.withdraw_data`."""
     if examples is not None and not (name and examples):
         raise UsageError("give a dataset's name, and the numbers of its examples to withdraw")
-    if (community := await session.community()) is None:
+    if await session.community() is None:
         raise UsageError("this node is in no community: `p2pnet data drop NAME` deletes a dataset")
-    withdrawer = await Withdrawer.open(session, user, community)
-    author = await _author_named(session, withdrawer, person) if person else user.peer_id
-    if not name:
-        await withdrawer.whole(withdrawer.of_author(author))
-    elif examples is None:
-        await withdrawer.whole(withdrawer.versions_of(_named(withdrawer, name, author)))
-    else:
-        entry = _named(withdrawer, name, author)
-        if name != entry.dataset_id and entry.dataset_id in withdrawer.community.replaced.values():
-            # Otherwise a repeated command would delete the examples that have these numbers now.
-            raise UsageError(
-                f"examples of {name} were withdrawn before, so the others have new numbers: see "
-                f"`p2pnet data read {entry.dataset_id}`, and give that id instead of the name"
-            )
-        await withdrawer.numbered_examples(entry, examples)
-    return await report(session, withdrawer.to_json())
+    # These outlast an attempt, since another withdrawal changes what a name and numbers mean.
+    named: Withdrawal | None = None
+    texts: ExampleTexts | None = None
+
+    async def plan(withdrawer: Withdrawer) -> None:
+        nonlocal named, texts
+        author = await _author_named(session, withdrawer, person) if person else user.peer_id
+        if not name:
+            return withdrawer.whole(withdrawer.of_author(author))
+        if named is None:
+            named = _named(withdrawer, name, author)
+            if examples and name != named.dataset_id:
+                _check_numbers_unchanged(withdrawer, name, named.dataset_id)
+        replaced = withdrawer.table.replaced
+        present = withdrawer.entries.get(replaced.get(named.dataset_id, named.dataset_id))
+        if examples is None:
+            return withdrawer.whole(withdrawer.versions_of(present) if present else [])
+        if texts is None and present is not None:
+            if (numbers := await withdrawer.present_numbers(named.dataset_id, examples)) is None:
+                raise _renumbered(name, present.dataset_id)
+            texts = await withdrawer.numbered_texts(present, numbers)
+        if texts is not None:
+            await withdrawer.texts(author, texts, (present or named).original)
+        return None
+
+    return await report(session, await run_withdrawal(session, user, data_dir, plan))
+
+
+def _check_numbers_unchanged(withdrawer: Withdrawer, name: str, dataset_id: str) -> None:
+    """Otherwise a repeated command would delete the examples that have these numbers now."""
+    if dataset_id in withdrawer.table.replaced.values():
+        raise _renumbered(name, dataset_id)
+
+
+def _renumbered(name: str, remainder: str) -> UsageError:
+    return UsageError(
+        f"examples of {name} were withdrawn before, so the others have new numbers: see "
+        f"`p2pnet data read {remainder}`, and give that id"
+    )
 
 
 async def _author_named(session: Session, withdrawer: Withdrawer, person: str) -> str:
-    if any(each.author == person for each in withdrawer.entries.values()):
+    if any(each.author == person for each in (*withdrawer.entries.values(), *withdrawer.table)):
         return person
     held = [dataset for dataset, _ in withdrawer.held.values()]
     authors = await with_timeout(authors_of(session, held, withdrawer.statuses))
@@ -67,10 +97,16 @@ async def _author_named(session: Session, withdrawer: Withdrawer, person: str) -
 
 
 def _named(withdrawer: Withdrawer, name: str, author: str) -> Withdrawal:
-    """Another person's data needs that person's name too, so that no slip deletes it."""
-    named = [each for each in withdrawer.entries.values() if name in (each.dataset_id, each.name)]
+    """Finds a dataset, also a withdrawn one.
+
+    Another person's data needs that person's name too, so that no slip deletes it.
+    """
+    withdrawn = (each for each in withdrawer.table if each.withdrawn_at_ms and not each.is_copy)
+    known = *withdrawn, *withdrawer.entries.values()
+    named = [each for each in known if name in (each.dataset_id, each.name)]
     own = [each for each in named if each.author == author]
-    found = [each for each in own if each.dataset_id in withdrawer.held] or own[-1:]
+    stored = withdrawer.held.keys() & withdrawer.entries.keys()
+    found = [each for each in own if each.dataset_id in stored] or own[-1:]
     if len(found) > 1:
         ids = ", ".join(each.dataset_id for each in found)
         raise UsageError(f"several datasets are named {name!r}: use an id, one of {ids}")
@@ -122,6 +158,14 @@ def report_lines(row: Mapping[str, Any]) -> Iterator[str]:
             rest = " Its other examples stay as they were." if each["remainder"] else ""
             yield f"Withdrawn: {what} of {each['name'] or each['dataset_id']}.{rest}"
         yield "No job learns that any more. Every node deletes it, now or when it is back online."
+        if (saved := row["saved_examples"])["deleted"]:
+            yield f"Deleted from your saved examples: {saved['deleted']}."
+        if saved["shortened"]:
+            yield (
+                f"It was also an earlier turn of {counted(saved['shortened'], 'example')}, now "
+                "saved without that turn: contribute again to share the rest."
+            )
+        yield "The author's own chats and files keep the text."
     if dropped := sum(copy["dropped"] for copy in row["copies"]):
         yield f"They also delete {counted(dropped, 'dataset')} that jobs made from it."
     for copy in row["copies"]:
@@ -135,13 +179,14 @@ def report_lines(row: Mapping[str, Any]) -> Iterator[str]:
     yield from remains_lines(row, is_withdrawn="datasets" in row)
 
 
-async def drop(session: Session, owner: KeyPair, name: str) -> dict[str, Any]:
+async def drop(session: Session, owner: KeyPair, data_dir: Path, name: str) -> dict[str, Any]:
     """Returns what `p2pnet data drop --json` prints. Raises as `datasets.drop`."""
-    if (community := await session.community()) is not None:
-        withdrawer = await Withdrawer.open(session, owner, community)
-        if entries := _withdrawn_by_drop(withdrawer, owner.peer_id, name):
-            await withdrawer.whole(entries)
-            return {"name": name} | await report(session, withdrawer.to_json())
+
+    async def plan(withdrawer: Withdrawer) -> None:
+        withdrawer.whole(_withdrawn_by_drop(withdrawer, owner.peer_id, name))
+
+    if (done := await run_withdrawal(session, owner, data_dir, plan))["datasets"]:
+        return {"name": name} | await report(session, done)
     before, statuses = await with_timeout(stored_datasets(session))
     dataset = await with_timeout(datasets.drop(session, owner, name))
 

@@ -41,6 +41,7 @@ class _SaveRequest(BaseModel):
 
 class _ContributeRequest(BaseModel):
     reviewed: set[str]
+    withdraws_earlier: bool = False  # the texts that were changed or deleted since the last one
 
 
 class _WithdrawRequest(BaseModel):
@@ -51,7 +52,7 @@ class ExampleRoutes:
     """The request handlers, for the owner of `data_dir`."""
 
     def __init__(self, client: AsyncClient, data_dir: Path, owner: Owner) -> None:
-        self._client = client
+        self._client, self._data_dir = client, data_dir
         self._saved = SavedExamples(data_dir)
         self._owner = owner
         self._contributing = asyncio.Lock()
@@ -122,20 +123,25 @@ class ExampleRoutes:
             examples = await asyncio.to_thread(self._saved.read)
             if given.reviewed != set(examples):
                 raise UsageError("the saved examples have changed: review them again")
-            client, dates = self._client, await asyncio.to_thread(self._saved.dates)
-            row = await contributing.contribute(client.session, client.owner(), examples, dates)
-        return web.json_response(row | {"withdrawn": await self._in_words(row["withdrawn"])})
+            session, owner = self._client.session, self._client.owner()
+            dates, withdrawn = await asyncio.to_thread(self._saved.dates), []
+            if given.withdraws_earlier:
+                done = await contributing.take_back_earlier(
+                    session, owner, self._data_dir, examples
+                )
+                withdrawn = await self._in_words(done)
+            row = await contributing.contribute(session, owner, examples, dates)
+        return web.json_response(row | {"withdrawn": withdrawn})
 
     async def withdraw(self, request: web.Request) -> web.Response:
-        """POST /withdrawal: takes contributed examples back. They stay saved on this machine."""
+        """POST /withdrawal: takes back some examples, or all, which then stay on this machine."""
         self._owner.check_token(request)
         ids = _WithdrawRequest.model_validate_json(await request.read()).examples
         async with self._contributing:
             session, owner = self._client.session, self._client.owner()
-            if ids is None:
-                done = (await contributing.contribute(session, owner, {}))["withdrawn"]
-            else:
-                done = await contributing.take_back(session, owner, ids.__contains__)
+            done = await contributing.take_back(session, owner, self._data_dir, ids)
+            if ids is None:  # outside a community, only this drops them
+                await contributing.contribute(session, owner, {})
         return web.json_response({"withdrawn": await self._in_words(done)})
 
     async def _in_words(self, done: dict[str, Any]) -> list[str]:

@@ -165,17 +165,10 @@ def dataset_id_of(signed: common_pb2.Signed) -> str:
 
 
 def sign_drop(
-    owner: KeyPair,
-    dataset_id: str,
-    *,
-    is_withdrawal: bool = False,
-    remainder: str = "",
-    rejection: records_pb2.Rejection | None = None,
+    owner: KeyPair, dataset_id: str, *, rejection: records_pb2.Rejection | None = None
 ) -> common_pb2.Signed:
     """Signs the owner's statement that holders may delete a dataset."""
-    drop = records_pb2.DatasetDrop(
-        dataset_id=dataset_id, is_withdrawal=is_withdrawal, remainder=remainder, rejection=rejection
-    )
+    drop = records_pb2.DatasetDrop(dataset_id=dataset_id, rejection=rejection)
     return owner.sign(keys.DATASET_DROP, drop.SerializeToString(deterministic=True))
 
 

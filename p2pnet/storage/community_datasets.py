@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -49,11 +49,12 @@ from p2pnet.records.excerpts import original_of
 from p2pnet.records.manifest import TRUSTED_MAX
 from p2pnet.records.policy import Policy
 from p2pnet.records.seats import BANNED_TEXT
+from p2pnet.records.withdrawal_statements import open_statement
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.community_withdrawals import CommunityWithdrawals, StoredDatasets
 from p2pnet.storage.dataset_service import KEEP_TIMEOUT_S, SHARD_FILE_BYTES_MAX, DatasetService
-from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for, why_not_withdrawn
+from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for
 from p2pnet.v1 import common_pb2, data_pb2, vnode_pb2
 from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
 from p2pnet.v1.records_pb2 import DatasetDrop
@@ -104,7 +105,13 @@ class CommunityDatasets(DatasetService):
         self._statuses = {status.dataset_id: status for status in saved.statuses}
         self._table = WithdrawalTable(saved.withdrawals)
         stored = StoredDatasets(
-            self._kept, self._statuses, self._holds, self._status_of, self._delete, self._save
+            kept=self._kept,
+            statuses=self._statuses,
+            holds=self._holds,
+            status_of=self._status_of,
+            add=self._add_remainder,
+            delete=self._delete,
+            save=self._save,
         )
         self._withdrawals = CommunityWithdrawals(swarm, blobs, stored, self._table)
         self._saved = self._sealed()
@@ -146,19 +153,14 @@ class CommunityDatasets(DatasetService):
         name = status.dataset_id
         if name in self._dropped and name not in community.mix:
             raise RefusedError("this dataset was deleted", code=CLOSED)
-        records = dataset.about.records
-        is_new_excerpt = is_upload and not records.remainder_of
-        if self._table.cause_of(dataset, status) or (
-            is_new_excerpt and records.excerpt_of.dataset_id in community.replaced
-        ):
+        original = dataset.about.records.excerpt_of.dataset_id
+        if self._table.cause_of(dataset, status) or (is_upload and original in community.replaced):
             raise RefusedError("it has data that was withdrawn: start again", code=CLOSED)
         if is_upload and 0 < contributions.deleted_at_ms(status) < wall_ms():
             raise RefusedError("this dataset has expired: check the clock", code=CLOSED)
         others = [each for each in self._statuses.values() if each.dataset_id != name]
         pending = contributions.pending(community, others)
-        if self._is_expected_remainder(community, status, others):
-            pass
-        elif not contributions.pending(community, [status]):
+        if not contributions.pending(community, [status]):
             if len(others) - len(pending) >= contributions.ACCEPTED_MAX:
                 why = f"a community has up to {contributions.ACCEPTED_MAX} datasets: drop some"
                 raise RefusedError(why, code=NO_MEMORY)
@@ -170,30 +172,18 @@ class CommunityDatasets(DatasetService):
             raise RefusedError(why, code=NO_MEMORY)
         self._statuses[name] = status
 
-    def _is_expected_remainder(
-        self, community: Community, status: DatasetStatus, others: Iterable[DatasetStatus]
-    ) -> bool:
-        """Whether it is uploaded for a withdrawal, which no limit may prevent."""
-        if (dataset := self._kept.get(status.remainder_of)) is None:
-            return False
-        if (whole := self._status_of(community, dataset)) is None:
-            return False
-        may_withdraw = not why_not_withdrawn(community, entry_for(dataset, whole), status.owner)
-        return may_withdraw and contributions.is_only_remainder(status, whole, others)
-
     def _may_bring(self, community: Community, dataset: OpenDataset, caller: Caller) -> bool:
         """Whether a caller may have a dataset stored that no trusted node holds.
 
         A governor's signature is not enough: it may be on a dataset that was deleted long ago, or
-        that belongs to another community.
+        that belongs to another community. Only trusted nodes make remainders.
         """
         proven = caller.peer_ids
         hands_over = any((community.community_id, peer) in self._were_trusted for peer in proven)
-        return (
-            peer_id_of(dataset.about.owner) in proven
-            or dataset.dataset_id in community.mix
-            or (hands_over and community.accepts(dataset))
-        )
+        if hands_over and community.accepts(dataset):
+            return True
+        is_wanted = peer_id_of(dataset.about.owner) in proven or dataset.dataset_id in community.mix
+        return is_wanted and not dataset.about.records.remainder_of
 
     def _is_pending(self, community: Community, name: str) -> bool:
         status = self._statuses.get(name)
@@ -362,12 +352,15 @@ class CommunityDatasets(DatasetService):
             return data_pb2.DropDatasetReply(
                 stopped=await self._withdrawals.record(community, reply.withdrawals)
             )
-        _, signer = open_drop(request.drop)
-        if (drop := DatasetDrop.FromString(request.drop.payload)).is_withdrawal:
+        if request.HasField("withdrawal"):
+            community = self._as_trusted()
+            statement = await asyncio.to_thread(open_statement, request.withdrawal)
             with refused_as(NO_MEMORY, ResourceError, "on a trusted node"):
-                community = self._as_storage_node()
-                stopped = await self._withdrawals.withdraw(community, drop, peer_id_of(signer))
+                stopped = await self._withdrawals.withdraw(
+                    community, statement, is_repeated=request.is_repeated
+                )
             return data_pb2.DropDatasetReply(stopped=stopped)
+        open_drop(request.drop)  # an invalid statement is an error, and no refusal
         return await super()._drop(request, caller)
 
     async def _give_up(self, drop: common_pb2.Signed) -> None:
@@ -443,6 +436,19 @@ class CommunityDatasets(DatasetService):
             self._admit(community, dataset, status, is_upload=False)
         await self._copy(dataset, holders)
 
+    async def _add_remainder(
+        self, dataset: OpenDataset, status: DatasetStatus, shards: Iterator[bytes]
+    ) -> None:
+        """Stores a dataset that is about to take the place of a larger one, so no limit applies."""
+        name = dataset.dataset_id
+        self._statuses.setdefault(name, status)
+        upload = self._uploads[name] = _Upload(dataset, self._swarm.now())
+        for digest in dataset.about.shards:
+            shard = await asyncio.to_thread(next, shards, b"")
+            await self._blobs.shards.add(name, shard, digest)
+            upload.active_at = self._swarm.now()
+        await self._copy(dataset, ())
+
     async def _copy(self, dataset: OpenDataset, holders: Sequence[str]) -> None:
         """Stores an admitted dataset, fetching what it lacks. Concurrent calls share one copy."""
         name = dataset.dataset_id
@@ -469,6 +475,7 @@ class CommunityDatasets(DatasetService):
 
     async def close(self) -> None:
         await super().close()
+        await self._withdrawals.close()
         await cancel_all(self._copying.values())
 
     async def _delete(self, dataset: OpenDataset) -> None:
@@ -635,5 +642,9 @@ def _load(file: Path | None) -> data_pb2.DatasetStatuses:
     try:
         return _FORMAT.read(file) or data_pb2.DatasetStatuses()
     except LocalError as error:
-        otherwise = f"cannot use {file}: {error}; delete it, and other trusted nodes restore it"
+        otherwise = (
+            f"cannot use {file}: {error}; delete it, and other trusted nodes restore it. If there "
+            "are none, members must contribute again what is not in the mix, and each withdrawal "
+            "counts again when its author's node is online"
+        )
         raise unusable(file, error, otherwise) from None

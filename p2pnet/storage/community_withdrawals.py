@@ -6,19 +6,21 @@ A withdrawal is a tombstone that no mix, proposal or job prevents. `withdrawal_t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import peer_id_of
-from p2pnet.errors import NotFoundError, RefusedError, ResourceError
+from p2pnet.base.tasks import cancel_all
+from p2pnet.errors import NotFoundError, P2PNetError, RefusedError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BUSY, NOT_GRANTED, STATE_LOST
+from p2pnet.hops.refusals import BUSY, NOT_GRANTED, STATE_LOST, refused_as
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.records.record_lines import check_remainder
+from p2pnet.records.record_lines import check_remainder, lines_in, remainder_shards
+from p2pnet.records.withdrawal_statements import Removal, Statement
 from p2pnet.records.withdrawals import is_training_data
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
@@ -26,7 +28,8 @@ from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for, why_not_
 from p2pnet.storage.withdrawn_jobs import end_jobs
 from p2pnet.v1 import data_pb2
 from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
-from p2pnet.v1.records_pb2 import DatasetDrop
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +38,7 @@ class StoredDatasets:
 
     Attributes:
         holds: whether a dataset is complete here.
+        add: stores a remainder with these shards.
         save: writes the statuses and the table, with some entries that are not in it yet.
     """
 
@@ -42,6 +46,7 @@ class StoredDatasets:
     statuses: Mapping[str, DatasetStatus]
     holds: Callable[[str], bool]
     status_of: Callable[[Community, OpenDataset], DatasetStatus | None]
+    add: Callable[[OpenDataset, DatasetStatus, Iterator[bytes]], Awaitable[None]]
     delete: Callable[[OpenDataset], Awaitable[None]]
     save: Callable[[Sequence[Withdrawal]], Awaitable[None]]
 
@@ -54,68 +59,166 @@ class CommunityWithdrawals:
     ) -> None:
         self._swarm, self._blobs, self._stored, self.table = swarm, blobs, stored, table
         self._swept: tuple[object, ...] = ()  # the withdrawals and datasets that were last compared
+        self._changing = asyncio.Lock()  # held from the check of a statement to its record
+        self._running: set[asyncio.Task[None]] = set()
 
-    async def withdraw(self, community: Community, drop: DatasetDrop, signer: str) -> list[str]:
-        """Returns as `record`. Raises RefusedError, or ResourceError if the disk fails."""
-        stored, name = self._stored, drop.dataset_id
+    async def withdraw(
+        self, community: Community, statement: Statement, *, is_repeated: bool
+    ) -> list[str]:
+        """Carries out a statement: all of it or nothing, unless it `is_repeated`.
+
+        Returns as `record`. Raises RefusedError, or ResourceError if the disk fails.
+        """
+        if statement.community_id != community.community_id:
+            raise RefusedError("the withdrawal is for another community", code=NOT_GRANTED)
+
+        def done(task: asyncio.Task[None]) -> None:
+            self._running.remove(task)
+            if not task.cancelled():
+                task.exception()  # which a caller that has left does not retrieve
+
+        task = asyncio.create_task(self._carry_out(community, statement, is_repeated))
+        self._running.add(task)
+        task.add_done_callback(done)
+        await asyncio.shield(task)
+        return await self._end_jobs()
+
+    async def close(self) -> None:
+        """Interrupts the statements that are being carried out."""
+        await cancel_all(self._running)
+
+    async def _carry_out(
+        self, community: Community, statement: Statement, is_repeated: bool
+    ) -> None:
+        async with self._changing:
+            community = replace(community, replaced=self.table.replaced)
+            entries = []
+            for name, removal in statement.removals.items():
+                if removal.is_done(self.table.get(name)):
+                    continue
+                try:
+                    entries.append(self._new_entry(community, statement, removal, is_repeated))
+                except RefusedError as error:
+                    if not is_repeated:
+                        raise
+                    logger.info("dataset %s is not withdrawn again: %s", name, error)
+            await self._save(community, entries, statement)
+            await self._apply(community, entries)
+
+    def _new_entry(
+        self, community: Community, statement: Statement, removal: Removal, is_repeated: bool
+    ) -> Withdrawal:
+        """The table's entry after a removal. Raises RefusedError."""
+        stored, name = self._stored, removal.dataset_id
         dataset, entry = stored.kept.get(name), deepcopy(self.table.get(name))
+        withdrawn_at_ms = wall_ms()
         if entry is not None and entry.withdrawn_at_ms:
-            if drop.remainder not in ("", entry.remainder):
-                raise RefusedError("it has changed in the meantime: try again", code=BUSY)
-        elif dataset is not None and (status := stored.status_of(community, dataset)) is not None:
-            if not is_training_data(dataset, status):
-                raise RefusedError("it is no training data", code=NOT_GRANTED)
-            entry = entry_for(dataset, status)
+            if not is_repeated:
+                raise RefusedError("the data has changed in the meantime", code=BUSY)
+        elif dataset is not None and (status := stored.status_of(community, dataset)):
+            entry = _entry_of(dataset, status)
+        elif entry is None and is_repeated and removal.dataset is not None:
+            entry = self._lost_entry(community, removal.dataset)
+            withdrawn_at_ms = min(statement.signed_at_ms, withdrawn_at_ms)
         if entry is None:
-            raise RefusedError("this trusted node does not have it", code=STATE_LOST)
-        if why := why_not_withdrawn(community, entry, signer):
+            raise RefusedError("a trusted node does not have the data", code=STATE_LOST)
+        if why := why_not_withdrawn(community, entry, statement.signer):
             raise RefusedError(why, code=NOT_GRANTED)
-        if drop.remainder != entry.remainder and drop.remainder:
-            entry.release = community.release_id
+        entry.withdrawn_at_ms, entry.release = withdrawn_at_ms, community.release_id
+        entry.remainder = removal.remainder_id
+        entry.governor = "" if statement.signer == entry.author else statement.signer
+        if entry.remainder and stored.holds(name):
             if why := self.table.why_no_remainder(entry):
                 raise RefusedError(why, code=NOT_GRANTED)
-            await self._adopt_remainder(name, drop.remainder, signer)
-        entry.withdrawn_at_ms, entry.release = wall_ms(), community.release_id
-        entry.remainder = drop.remainder
-        entry.governor = "" if signer == entry.author else signer
-        if name not in self.table.replaced:
-            await stored.save([entry])  # if this fails, nothing is half withdrawn
-        return await self.record(community, [entry])
+        elif entry.remainder:
+            # It cannot be checked, so another trusted node must decide, if there is one.
+            is_believed = stored.holds(entry.remainder) or len(community.trusted) == 1
+            if not (is_repeated and dataset is None and is_believed):
+                raise RefusedError("a trusted node lacks some of the data", code=STATE_LOST)
+        return entry
 
-    async def _adopt_remainder(self, name: str, remainder: str, signer: str) -> None:
-        """Raises RefusedError unless it is the signer's, and has only that dataset's records."""
-        stored = self._stored
-        if not (stored.holds(name) and stored.holds(remainder) and remainder in stored.statuses):
-            raise RefusedError("this trusted node lacks the remainder", code=STATE_LOST)
-        whole, part = stored.kept[name].about, stored.kept[remainder].about
-        statuses = stored.statuses[remainder], stored.statuses[name]
-        get = self._blobs.local.store.get
-        if part.records.remainder_of != name or peer_id_of(part.owner) != signer:
-            raise RefusedError("the remainder was made for another withdrawal", code=NOT_GRANTED)
-        part_shards, whole_shards = (
-            map(get, map(bytes.hex, each.shards)) for each in (part, whole)
-        )
+    def _lost_entry(self, community: Community, dataset: OpenDataset) -> Withdrawal | None:
+        """The entry of a dataset that has no status here; None if it must wait.
+
+        A remainder waits for the statement that made it, which may still find its original here.
+        """
+        status = contributions.new_status(community, dataset, "", wall_ms())
+        self.table.attribute(dataset, status)
+        entry = _entry_of(dataset, status)
+        if whole := dataset.about.records.remainder_of:
+            if (earlier := self.table.get(whole)) is None or not earlier.withdrawn_at_ms:
+                return None
+            entry.was_accepted |= earlier.was_accepted and earlier.remainder == entry.dataset_id
+        return entry
+
+    async def _save(
+        self, community: Community, entries: Sequence[Withdrawal], statement: Statement
+    ) -> None:
+        """Stores the remainders, and then the entries. If that fails, nothing has changed."""
+        stored, made = self._stored, {}
         try:
-            await asyncio.to_thread(check_remainder, part, part_shards, whole, whole_shards)
-        except (ValueError, NotFoundError, ResourceError) as error:
-            raise RefusedError(f"the remainder is invalid: {error}", code=NOT_GRANTED) from None
-        contributions.inherit(*statuses)
+            for removal in (statement.removals[each.dataset_id] for each in entries):
+                if removal.remainder is not None and stored.holds(removal.dataset_id):
+                    await self._make_remainder(community, removal, removal.remainder)
+                    made[removal.dataset_id] = removal.remainder
+            replaced = self.table.replaced
+            await stored.save([each for each in entries if each.dataset_id not in replaced])
+        except P2PNetError:
+            for remainder in made.values():
+                await stored.delete(remainder)
+            raise
+        for whole, remainder in made.items():
+            if whole in stored.statuses:
+                contributions.inherit(stored.statuses[remainder.dataset_id], stored.statuses[whole])
+
+    async def _make_remainder(
+        self, community: Community, removal: Removal, remainder: OpenDataset
+    ) -> None:
+        whole, get = self._stored.kept[removal.dataset_id], self._blobs.local.store.get
+
+        def lines() -> Iterator[bytes]:
+            return lines_in(whole.about, (get(digest.hex()) for digest in whole.about.shards))
+
+        with refused_as(STATE_LOST, NotFoundError):
+            try:
+                await asyncio.to_thread(
+                    check_remainder, remainder.about, whole, lines, removal.examples
+                )
+            except ValueError as error:
+                raise RefusedError(f"the remainder is invalid: {error}", code=NOT_GRANTED) from None
+            status = contributions.new_status(community, remainder, "", wall_ms())
+            status.ip_group = self._stored.statuses.get(whole.dataset_id, status).ip_group
+            shards = remainder_shards(whole.about, lines(), removal.examples)
+            await self._stored.add(remainder, status, shards)
 
     async def record(self, community: Community, entries: Iterable[Withdrawal]) -> list[str]:
-        """Deletes what they withdraw. Returns the names of the networks whose jobs end by that.
+        """Deletes what they withdraw. Returns the names of the networks whose jobs end by that."""
+        async with self._changing:
+            await self._apply(community, entries)
+        return await self._end_jobs()
 
-        The entries are saved first, so that an interrupted deletion goes on after a restart.
-        """
+    async def _apply(self, community: Community, entries: Iterable[Withdrawal]) -> None:
+        """The entries are saved first, so that an interrupted deletion goes on after a restart."""
         stored, table = self._stored, self.table
         table.merge(community, entries)
         if (state := (table.digest, *stored.kept)) != self._swept:
-            rows = ((each, stored.status_of(community, each)) for each in stored.kept.values())
+            rows = ((each, self._status_of(community, each)) for each in stored.kept.values())
             doomed = table.spread(community, [(each, status) for each, status in rows if status])
             await stored.save(())
             for dataset in doomed:
                 await stored.delete(dataset)
             self._swept = state
-        return await end_jobs(self._swarm, self._blobs.networks.logs().values(), table.replaced)
+
+    def _status_of(self, community: Community, dataset: OpenDataset) -> DatasetStatus | None:
+        """A withdrawn dataset is deleted even if its status was lost."""
+        status, name = self._stored.status_of(community, dataset), dataset.dataset_id
+        if status is None and name in self.table.replaced:
+            return DatasetStatus(dataset_id=name)
+        return status
+
+    async def _end_jobs(self) -> list[str]:
+        logs = self._blobs.networks.logs().values()
+        return await end_jobs(self._swarm, logs, self.table.replaced)
 
     def list_request(self, **fields: Any) -> data_pb2.ListDatasetsRequest:
         """A request whose reply has the other node's table too, if that differs."""
@@ -123,3 +226,9 @@ class CommunityWithdrawals:
         return data_pb2.ListDatasetsRequest(
             with_withdrawals=True, withdrawals_digest=digest, **fields
         )
+
+
+def _entry_of(dataset: OpenDataset, status: DatasetStatus) -> Withdrawal:
+    if not is_training_data(dataset, status):
+        raise RefusedError("it is no training data", code=NOT_GRANTED)
+    return entry_for(dataset, status)

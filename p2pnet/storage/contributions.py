@@ -32,7 +32,6 @@ def new_status(
         owner=peer_id_of(dataset.about.owner),
         size_bytes=dataset.about.size_bytes,
         ip_group=ip_group,
-        remainder_of=dataset.about.records.remainder_of,
     )
     is_jobs_copy = not dataset.about.name and community.is_by_governor(dataset)
     if is_jobs_copy and dataset.about.has_more_sources:
@@ -62,14 +61,6 @@ def inherit(remainder: DatasetStatus, whole: DatasetStatus) -> None:
     remainder.was_listed |= whole.was_listed
     remainder.proposed_until_ms = whole.proposed_until_ms
     remainder.expires_at_ms = whole.expires_at_ms or remainder.expires_at_ms
-
-
-def is_only_remainder(
-    new: DatasetStatus, whole: DatasetStatus, others: Iterable[DatasetStatus]
-) -> bool:
-    """Whether a dataset is about to take the place of a larger one, so that no limit applies."""
-    is_only = all(each.remainder_of != whole.dataset_id for each in others)
-    return is_only and new.size_bytes <= whole.size_bytes
 
 
 def deleted_at_ms(status: DatasetStatus) -> int:

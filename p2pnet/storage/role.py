@@ -9,7 +9,9 @@ from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.community_datasets import CommunityDatasets
 from p2pnet.storage.delta_store import DeltaStore
+from p2pnet.storage.own_withdrawals import OwnWithdrawals
 from p2pnet.storage.volunteer_cache import VolunteerCache
+from p2pnet.storage.withdrawal_sender import WithdrawalSender
 
 
 class StorageRole(Role):
@@ -30,6 +32,7 @@ class StorageRole(Role):
             state_url=config.state_url,
         )
         self._cache = VolunteerCache(swarm, self.blobs, self._datasets.held, directory / "replies")
+        self._withdrawals = WithdrawalSender(swarm, OwnWithdrawals(directory))
 
     def services(self) -> Services:
         return self.blobs.services() | self._datasets.services()
@@ -38,6 +41,7 @@ class StorageRole(Role):
         self._datasets.start()
         self.blobs.reclaimer.start()
         self._cache.start()
+        self._withdrawals.start()
 
     def downloading(self) -> str:
         return self.blobs.downloads.history.progress()
@@ -46,6 +50,7 @@ class StorageRole(Role):
         return self.store.used_bytes()
 
     async def close(self) -> None:
+        await self._withdrawals.close()
         await self._cache.close()
         await self._datasets.close()
         await self.blobs.reclaimer.close()

@@ -46,6 +46,10 @@ class ShardStore:
                 raise RefusedError("a shard has no data", code=BAD_REQUEST)
             await self._local.keep(file, first.digest, _of(dataset_id), evict=evict)
 
+    async def add(self, dataset_id: str, shard: bytes, digest: bytes) -> None:
+        """Stores a shard that this node has made. Raises ResourceError."""
+        await self._local.keep(shard, digest, _of(dataset_id))
+
     def recall(self, dataset_id: str, digests: Sequence[bytes]) -> None:
         """Restricts the shards of a dataset that was stored before this node's start."""
         for digest in digests:

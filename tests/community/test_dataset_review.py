@@ -51,7 +51,7 @@ async def test_a_contribution_replaces_only_its_owners_earlier_one(tmp_path: Pat
         with pytest.raises(NotFoundError, match="replaced"):
             await reviewer.page(unread, 0)
         page = await reviewer.page(latest, 0)
-        assert [page["summary"][key] for key in ("new", "removed", "in_mix")] == [1, 0, 1]
+        assert [page["summary"][key] for key in ("new", "removed", "in_mix")] == [1, 1, 1]
         assert [(it["number"], it["is_accepted"]) for it in page["shown"]] == [
             (1, False),
             (0, True),

@@ -56,7 +56,7 @@ from p2pnet.log.tickets import new_ticket, ticket_grants
 from p2pnet.net.rpc.authentication import SessionTable, make_proof, version_range
 from p2pnet.orchestrator.allocation import check_accepted
 from p2pnet.orchestrator.training.journal import open_statement
-from p2pnet.records import credentials, display_names, invitations, service
+from p2pnet.records import credentials, display_names, invitations, service, withdrawal_statements
 from p2pnet.records.access import Access
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import sign_drop
@@ -526,6 +526,31 @@ async def test_a_stranger_cannot_bring_in_a_governors_dataset_from_elsewhere(
         request = data_pb2.StoreDatasetRequest(dataset=elsewhere.signed)
         assert (await swarm.ask("a", request, by="b")).HasField("refusal")
         assert await datasets.find(owner, "facts") is None
+
+
+@replays(keys.WITHDRAWAL)
+@in_virtual_time
+async def test_a_withdrawal_deletes_no_later_dataset_and_none_in_another_community(
+    tmp_path: Path,
+) -> None:
+    async with FedSwarm(tmp_path, "ab") as swarm:
+        here, owner = swarm.found("a").community_id, User(swarm).session
+        old = await datasets.register(owner, OWNER, "facts", *data(), "")
+
+        async def send(community_id: str) -> None:
+            removal = withdrawal_statements.Removal(old.dataset_id, old)
+            signed = withdrawal_statements.sign_statement(OWNER, community_id, 1, [removal]).signed
+            for is_repeated in (False, True):
+                request = data_pb2.DropDatasetRequest(withdrawal=signed, is_repeated=is_repeated)
+                await swarm.ask("a", request, by="stranger")
+
+        await send(OTHER_NETWORK)
+        assert await datasets.find(owner, "facts") == old
+        await send(here)
+        await asyncio.sleep(1)
+        new = await datasets.register(owner, OWNER, "facts", *data(), "")
+        await send(here)
+        assert await datasets.find(owner, "facts") == new
 
 
 # Completeness

@@ -26,6 +26,7 @@ from p2pnet.client import datasets
 from p2pnet.client.log_reading import history_of
 from p2pnet.dashboard.governing.actions import Train
 from p2pnet.errors import UsageError
+from p2pnet.language.feedback import contributing
 from p2pnet.log import new_entries
 from p2pnet.log.jobs import begun
 from p2pnet.log.unverified_updates import with_unverified
@@ -176,7 +177,9 @@ async def test_any_other_week_starts_from_the_base(
         await club.week("short", epochs=1)
         await club.add("yet-more", {"kkk?": "0"})
         assert await starts_from_base("is not the result of one default job on facts")
-        await club.save(dict(list(FIRST.items())[4:]) | {"hhh?": "no"})  # which takes "7" back
+        await club.save(dict(list(FIRST.items())[4:]) | {"hhh?": "no"})  # in place of "7"
+        assert not await starts_from_base("has learned data that was withdrawn")
+        await contributing.take_back(club.bob.session, club.bob.owner(), club.bob.data_dir)
         assert await starts_from_base("has learned data that was withdrawn")
 
 

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 from communities import amended
 from community_club import founded
-from data_contributions import Members, community, contribute, example
+from data_contributions import Members, community, contribute, disks_with_secret, example, trained
 from job_swarm import data
 from small_network import SMALL
 
 from p2pnet import AsyncClient
+from p2pnet.base.clock import wall_ms
 from p2pnet.client import datasets
 from p2pnet.client.rejections import rejections
 from p2pnet.client.withdrawals import withdrawals
@@ -25,8 +26,10 @@ from p2pnet.dashboard.governing.actions import Withdraw
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.language.data.sources import ProgramRecords
 from p2pnet.language.feedback import contributing
-from p2pnet.records.datasets import sign_dataset, sign_drop
-from p2pnet.storage import contributions, withdrawal_table
+from p2pnet.language.feedback.saved_examples import example_id
+from p2pnet.records.datasets import sign_dataset
+from p2pnet.records.withdrawal_statements import Removal, sign_statement
+from p2pnet.storage import contributions, own_withdrawals, withdrawal_table
 from p2pnet.storage.cached_replies import cleared_for_ms
 from p2pnet.storage.dataset_service import UPKEEP_S
 from p2pnet.storage.volunteer_cache import EVICT_EVERY_S, VolunteerCache
@@ -37,22 +40,6 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 A, B, C = (example(question, "yes") for question in "abc")
 SECRET = example("s", "in hospital")
 SETTLED_S = 3 * UPKEEP_S
-
-
-async def trained(club: Members) -> list[str]:
-    """The questions of each dataset of the next job, as a member reads them, with its weight."""
-    found = []
-    for ref in await club.ann.training_mix():
-        name, _, weight = ref.partition("#weight=")
-        read = await club.bob.read_data(name)
-        assert not read["pending"]
-        found.append("".join(each["fields"][0]["text"] for each in read["shown"]) + weight)
-    return sorted(found)
-
-
-def disks_with_secret(path: Path) -> set[str]:
-    files = (each for each in path.rglob("*") if each.is_file())
-    return {each.relative_to(path).parts[0] for each in files if b"hospital" in each.read_bytes()}
 
 
 async def test_an_example_goes_from_every_version_and_excerpt(tmp_path: Path) -> None:
@@ -76,17 +63,37 @@ async def test_an_example_goes_from_every_version_and_excerpt(tmp_path: Path) ->
         assert len(club.swarm.community.signed_mix) == 2
 
 
-async def test_contributing_again_withdraws_what_was_deleted(tmp_path: Path) -> None:
+async def test_an_edit_waits_for_review_unless_its_author_withdraws_the_old_text(
+    tmp_path: Path,
+) -> None:
     async with community(tmp_path) as club:
+        eve, edited = club.eve, example("s", "away")
+        pairs = example("p", "good", "in hospital"), example("p", "good", "bad")
         await club.propose(
-            add_data=[await contribute(club.eve, SECRET, A), await contribute(club.bob, B)]
+            add_data=[await contribute(eve, SECRET, A, pairs[0]), await contribute(club.bob, B)]
         )
-        await contribute(club.eve, A, C)
-        assert await trained(club) == ["a", "b"], "c waits for a governor"
+        await contribute(eve, edited, A, pairs[1])
+        assert await trained(club) == ["b", "sap"]
+        assert await withdrawals(eve.session) == []
+
+        present = {example_id(each): each for each in (edited, A, pairs[1])}
+        await contributing.take_back_earlier(eve.session, eve.owner(), eve.data_dir, present)
+        assert await trained(club) == ["a", "b"], "the edits wait for a governor"
         assert not disks_with_secret(tmp_path)
-        await contributing.contribute(club.eve.session, club.eve.owner(), {})
+        assert (await contributing.last_contribution(eve.session, eve.owner()))["records"] == 3
+        await contributing.take_back(eve.session, eve.owner(), eve.data_dir)
         assert await trained(club) == ["b"]
         assert len(await club.ann.datasets()) == 1
+
+
+async def test_an_edited_example_is_withdrawn_with_its_earlier_wording(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        eve, edited = club.eve, example("s", "away")
+        await club.propose(add_data=await contribute(eve, SECRET, A))
+        await contribute(eve, edited, A)
+        await contributing.take_back(eve.session, eve.owner(), eve.data_dir, [example_id(edited)])
+        assert await trained(club) == ["a"]
+        assert not disks_with_secret(tmp_path)
 
 
 async def test_a_governor_withdraws_for_a_member_and_nobody_else_can(tmp_path: Path) -> None:
@@ -109,8 +116,9 @@ async def test_a_governor_withdraws_for_a_member_and_nobody_else_can(tmp_path: P
         ):
             with pytest.raises((UsageError, NotFoundError), match=words):
                 await user.withdraw_data(name, examples=examples, author=author)
-        forged = DropDatasetRequest(drop=sign_drop(club.bob.owner(), eves, is_withdrawal=True))
-        assert (await club.swarm.ask("a", forged)).HasField("refusal")
+        forged = sign_statement(club.bob.owner(), club.charter, wall_ms(), [Removal(eves)]).signed
+        assert (await club.swarm.ask("a", DropDatasetRequest(withdrawal=forged))).refusal.detail
+        await club.swarm.ask("a", DropDatasetRequest(withdrawal=forged, is_repeated=True))
         assert await trained(club) == ["asbs", "c"]
 
         row = await club.ann.withdraw_data("faq", examples=[1], author=eve)
@@ -151,9 +159,11 @@ async def test_a_remainder_brings_nothing_new(tmp_path: Path, forgery: str) -> N
         facts.records.remainder_of = whole.dataset_id
         about = deepcopy((await datasets.sign(key, "faq", samples, facts)).about)
         about.created_at_ms = whole.about.created_at_ms + (forgery == "date")
-        await datasets.upload(session, part := sign_dataset(key, about), samples)
-        drop = sign_drop(key, whole.dataset_id, is_withdrawal=True, remainder=part.dataset_id)
-        reply = await club.swarm.ask("a", DropDatasetRequest(drop=drop))
+        with pytest.raises(P2PNetError):
+            await datasets.upload(session, sign_dataset(key, about), samples)
+        removal = Removal(whole.dataset_id, whole, frozenset([2]), sign_dataset(key, about))
+        statement = sign_statement(key, club.charter, wall_ms(), [removal])
+        reply = await club.swarm.ask("a", DropDatasetRequest(withdrawal=statement.signed))
         assert "remainder is invalid" in reply.refusal.detail
         assert await trained(club) == ["abc"]
 
@@ -202,7 +212,7 @@ async def test_it_stays_gone_after_restarts_and_a_restored_backup(tmp_path: Path
 
 async def test_a_former_trusted_node_and_a_governors_cache_delete_it(tmp_path: Path) -> None:
     async with community(tmp_path) as club:
-        await club.propose(add_data=await contribute(club.eve, A, SECRET))
+        await club.propose(add_data=(eves := await contribute(club.eve, A, SECRET)))
         await two_trusted(club)
         former, replies = club.swarm["b"], tmp_path / "replies"
         club.swarm.kill(former.peer_id)
@@ -212,7 +222,7 @@ async def test_a_former_trusted_node_and_a_governors_cache_delete_it(tmp_path: P
         replies.mkdir()
         (replies / ("0" * 64)).write_text("in hospital")
         await asyncio.sleep(SETTLED_S)
-        await contribute(club.eve, A)
+        await club.eve.withdraw_data(eves, examples=[1])
         club.swarm.restart(former.peer_id)
 
         async def follow() -> None:
@@ -296,20 +306,25 @@ async def test_the_table_is_bounded_but_keeps_the_mix(
         assert len(await club.ann.datasets()) == 1
 
 
+@pytest.mark.parametrize("whose", ["users", "a"])
 async def test_a_full_disk_is_named_and_the_withdrawal_can_be_repeated(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whose: str
 ) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     async with community(tmp_path) as club:
-        name = await contribute(club.eve, SECRET)
+        name = await contribute(club.eve, SECRET, A)
         await club.propose(add_data=name)
         with monkeypatch.context() as disk:
             disk.setattr("p2pnet.platforms.files.sync_file", full)
-            with pytest.raises(P2PNetError, match=r"not withdrawn yet .*No space left"):
-                await club.eve.withdraw_data(name)
-        await club.eve.withdraw_data(name)
+            if whose == "a":
+                disk.setattr(own_withdrawals, "create_private", lambda *_: None)
+            with pytest.raises(P2PNetError, match=r"(not withdrawn yet|cannot be saved).*No space"):
+                await club.eve.withdraw_data(name, examples=[0])
+        assert await trained(club) == ["sa"]
+        await club.eve.withdraw_data(name, examples=[0])
+        assert await trained(club) == ["a"]
         assert not disks_with_secret(tmp_path)
 
 

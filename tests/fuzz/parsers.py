@@ -76,6 +76,7 @@ from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of, open_manifest
 from p2pnet.records.record import open_set, serialise_set
 from p2pnet.records.validators import open_record
+from p2pnet.records.withdrawal_statements import Removal, open_statement, sign_statement
 from p2pnet.v1 import (
     common_pb2,
     gossip_pb2,
@@ -791,6 +792,8 @@ JOURNAL = orchestrator_pb2.StepJournal(
 ).SerializeToString()
 
 
+WITHDRAWAL = sign_statement(OWNER, "ab" * 16, WALL_MS, [Removal("cd" * 16)])
+
 PARSERS = (
     Parser("router's answer", 2_000, lambda rng: mutated(rng, PORTS), stateless(read_ports),
            (MalformedError, UnreachableError)),
@@ -809,6 +812,10 @@ PARSERS = (
     Parser(
         "ticket", 3_000, lambda rng: mutated(rng, [written(TICKET)]),
         stateless(lambda data: open_ticket(signed_of(data))), (MalformedError, ForgedError),
+    ),
+    Parser(
+        "withdrawal", 2_000, lambda rng: mutated(rng, [written(WITHDRAWAL.signed)]),
+        stateless(lambda data: open_statement(signed_of(data))), (MalformedError, ForgedError),
     ),
     Parser(
         "journal of steps", 2_000, lambda rng: mutated(rng, [JOURNAL]),

@@ -66,8 +66,7 @@ def uploaded(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     ) -> Any:
         assert dates.keys() == examples.keys()
         sent.extend(examples.values())
-        row = {"name": "chat-1", "records": len(examples), "examples": list(examples)}
-        return row | {"withdrawn": {"datasets": []}}
+        return {"name": "chat-1", "records": len(examples), "examples": list(examples)}
 
     async def no_contribution(session: object, owner: object) -> None:
         return None
@@ -267,12 +266,12 @@ def test_the_page_withdraws_one_example_or_all(
         row = {"name": "chat-1", "records": len(shared), "community": "club", "in_mix": True}
         return row | {"examples": shared} if shared else None
 
-    async def take_back(session: object, owner: object, is_withdrawn: Any) -> Any:
-        shared[:] = [name for name in shared if not is_withdrawn(name)]
+    async def take_back(session: object, owner: object, data_dir: Path, ids: Any) -> Any:
+        shared[:] = [name for name in shared if ids and name not in ids]
         return {"datasets": []}
 
     async def contribute(session: object, owner: object, examples: dict[str, Any]) -> Any:
-        return {"withdrawn": await take_back(session, owner, lambda name: name not in examples)}
+        return {"examples": []}
 
     for function in (last_contribution, take_back, contribute):
         monkeypatch.setattr(contributing, function.__name__, function)
@@ -290,6 +289,37 @@ def test_the_page_withdraws_one_example_or_all(
             assert (shared, list(saved.read())) == ([], [first])
 
     asyncio.run(use())
+
+
+@pytest.mark.more
+def test_the_page_withdraws_the_old_text_of_an_edit_only_if_asked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uploaded: list[Any]
+) -> None:
+    edited, asked = SavedExamples(tmp_path).save(new_example(HI, "Sundays")), []
+
+    async def last_contribution(session: object, owner: object) -> Any:
+        return {"name": "chat-1", "records": 1, "community": "club", "examples": ["0" * 32]}
+
+    async def take_back_earlier(session: object, owner: object, folder: Path, examples: Any) -> Any:
+        asked.append(list(examples))
+        return {"datasets": []}
+
+    for function in (last_contribution, take_back_earlier):
+        monkeypatch.setattr(contributing, function.__name__, function)
+
+    async def use() -> None:
+        async with opened() as (page, _), served(tmp_path) as url:
+            await page.goto(owner_url(url, TOKEN))
+            for is_checked in (False, True):
+                await page.get_by_role("button", name="Examples").click()
+                await page.get_by_label("can then no longer roll back").set_checked(is_checked)
+                await page.get_by_role("button", name="Contribute 1 example").click()
+                await page.get_by_text("To train on them").wait_for()
+                assert asked == [[edited]] * is_checked
+                await page.keyboard.press("Escape")
+
+    asyncio.run(use())
+    assert len(uploaded) == 2
 
 
 @pytest.mark.more

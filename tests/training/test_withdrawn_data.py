@@ -28,7 +28,8 @@ async def register(swarm: MemorySwarm, user: str, name: str, source: str = "") -
 
 async def drop(swarm: MemorySwarm, user: str, name: str) -> dict[str, bool]:
     """Returns whether each copy was dropped too."""
-    row = await dataset_withdrawal.drop(User(swarm, user).session, keypair_of(user), name)
+    session, data_dir = User(swarm, user).session, swarm.directory / "users" / user
+    row = await dataset_withdrawal.drop(session, keypair_of(user), data_dir, name)
     return {copy["dataset_id"]: copy["dropped"] for copy in row["copies"]}
 
 

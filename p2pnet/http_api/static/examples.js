@@ -70,7 +70,10 @@ function drawExamples() {
   $("contribute").hidden = !canContribute;
   $("contribute").textContent = `Contribute ${examplesCount(count)}`;
   $("withdraw-all").hidden = !contribution?.last;
-  const replaced = contribution?.last ? " They replace your earlier contribution, and what you have deleted or changed since is withdrawn." : "";
+  const replaced = contribution?.last ? " They replace your earlier contribution." : "";
+  const saved = new Set(shownExamples.map(({id}) => id));
+  $("earlier").hidden = !(canContribute && contribution.last?.community && [...contributed].some(id => !saved.has(id)));
+  if ($("earlier").hidden) $("withdraws-earlier").checked = false;
   let notice = canContribute ? contribution.readers + replaced : "";
   if (contribution?.last && !count) notice = "The examples that you have contributed are still shared, until you withdraw them.";
   $("readers").textContent = notice;
@@ -179,7 +182,7 @@ async function contribute() {
   $("contribute").disabled = true;
   setStatus($("outcome"), "Uploading…");
   try {
-    const last = await askAsOwner("POST", "contribution", {reviewed: shownExamples.map(({id}) => id)});
+    const last = await askAsOwner("POST", "contribution", {reviewed: shownExamples.map(({id}) => id), withdraws_earlier: $("withdraws-earlier").checked});
     if (contribution) contribution.last = last;
     drawExamples();
     setStatus($("outcome"), [contributionText(last), ...last.withdrawn].join(" "));
@@ -192,7 +195,7 @@ async function contribute() {
 
 /** Takes one example back, or else all of them, which then stay on this machine. */
 async function withdraw(id) {
-  if (!confirm(`Withdraw ${id ? "this example" : "all the examples that you have contributed"}? Every machine deletes its copy.`)) return;
+  if (!confirm(`Withdraw ${id ? "this example" : "all the examples that you have contributed"}? Every machine deletes its copy, and releases that learned it cannot be restored.`)) return;
   setStatus($("outcome"), "Withdrawing…");
   try {
     const {withdrawn} = await askAsOwner("POST", "withdrawal", {examples: id ? [id] : null});

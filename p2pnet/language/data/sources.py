@@ -64,7 +64,7 @@ from p2pnet.language.data.unread_keys import without_unread
 from p2pnet.net.object_store import path_of
 from p2pnet.records import earlier_formats
 from p2pnet.records.datasets import RECORD_ROW_BYTES, OpenDataset
-from p2pnet.records.record_lines import lines_without, split_lines
+from p2pnet.records.record_lines import split_lines
 from p2pnet.v1.records_pb2 import Dataset, Records
 
 log = logging.getLogger(__name__)
@@ -419,7 +419,7 @@ class StoredRecords(RecordSource):
 
     def columns(self) -> Columns | None:
         try:
-            found = json.loads(next(self._lines(), b""))["columns"]
+            found = json.loads(next(self.lines(), b""))["columns"]
             inputs, is_task = tuple(map(normalize_name, found["inputs"])), found["is_task"]
             reply = normalize_name(found["reply"])
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
@@ -430,7 +430,7 @@ class StoredRecords(RecordSource):
     def _all_rows(self) -> Iterator[Row]:
         file, unit, date, saved = self.name, LINE, None, None
         try:
-            for line in self._lines():
+            for line in self.lines():
                 if line.startswith(b"{"):
                     origin = json.loads(line)
                     file = printable(str(origin["file"])[:255])
@@ -443,18 +443,9 @@ class StoredRecords(RecordSource):
         except (ValueError, KeyError, RecursionError):
             raise ForgedError(f"the dataset {self.name} is damaged") from None
 
-    def without(self, numbers: Collection[int]) -> tuple[Samples, int]:
-        """The stored form of the other records, unchanged, and their number; 0 if none is left."""
-        if not (count := sum(1 for _ in self._all_rows()) - len(numbers)):
-            return Samples(self._bytes[:0], self._bytes[:0]), 0
-        with (
-            file_errors(f"there is no space for {self.name}"),
-            tempfile.TemporaryFile(prefix="p2pnet-data-") as file,
-        ):
-            file.writelines(line + b"\n" for line in lines_without(self._lines(), numbers))
-            return _samples_in(file), count
+    def lines(self) -> Iterator[bytes]:
+        """Yields the stored lines: records and their origins."""
 
-    def _lines(self) -> Iterator[bytes]:
         def chunks(step: int = 1 << 20) -> Iterator[bytes]:
             for start in range(0, len(self._bytes), step):
                 self.share_read = start / len(self._bytes)

@@ -1,7 +1,7 @@
 """Contributes a user's saved examples as a dataset.
 
 A contribution has all of the user's examples, and replaces the previous one. So a member takes one
-place in the training mix however often it contributes. The examples that it lacks are withdrawn.
+place in the training mix however often it contributes. Like the first, it waits for a governor.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ import asyncio
 import json
 import logging
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.datasets import stored_datasets
@@ -32,11 +33,18 @@ from p2pnet.language.data.sources import (
     RecordSource,
     fetch_records,
 )
-from p2pnet.language.feedback.saved_examples import Example, example_id, is_example_file
-from p2pnet.language.feedback.withdrawing import Withdrawer
+from p2pnet.language.feedback.example_texts import ExampleText, ExampleTexts, texts_of
+from p2pnet.language.feedback.saved_examples import (
+    Example,
+    example_id,
+    have_same_prompt,
+    is_example_file,
+)
+from p2pnet.language.feedback.withdrawing import Withdrawer, run_withdrawal
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.excerpts import original_of
 from p2pnet.records.readers import readers_of_new_dataset
+from p2pnet.v1.data_pb2 import Withdrawal
 
 logger = logging.getLogger(__name__)
 
@@ -95,18 +103,58 @@ async def last_contribution(session: Session, owner: KeyPair) -> dict[str, Any] 
 
 
 async def take_back(
-    session: Session, owner: KeyPair, is_withdrawn: Callable[[str], bool] | None = None
+    session: Session, owner: KeyPair, data_dir: Path, ids: Collection[str] | None = None
 ) -> dict[str, Any]:
-    """Withdraws contributed examples by their ids, by default all. Returns as a `Withdrawer`."""
-    if (community := await session.community()) is None:
-        return {"datasets": [], "jobs": []}
-    withdrawer = await Withdrawer.open(session, owner, community)
-    own = [each for each in withdrawer.of_author(owner.peer_id) if each.are_chat_examples]
-    if is_withdrawn is None:
-        await withdrawer.whole(own)
-    else:
-        await withdrawer.examples(own, lambda row: is_withdrawn(example_id(json.loads(row.text))))
-    return withdrawer.to_json()
+    """Withdraws contributed examples with their earlier wordings; by default all contributions.
+
+    Returns and raises as `run_withdrawal`.
+    """
+
+    def is_chosen(name: str) -> bool:
+        return any(have_same_prompt(name, other) for other in ids or ())
+
+    async def plan(withdrawer: Withdrawer) -> None:
+        if ids is None:
+            withdrawer.whole(_own_contributions(withdrawer, owner))
+        else:
+            texts = await _contributed_texts(withdrawer, owner, is_chosen)
+            await withdrawer.texts(owner.peer_id, texts)
+
+    return await run_withdrawal(session, owner, data_dir, plan)
+
+
+async def take_back_earlier(
+    session: Session, owner: KeyPair, data_dir: Path, examples: Mapping[str, Example]
+) -> dict[str, Any]:
+    """Withdraws the contributed texts that these examples no longer have. See `take_back`."""
+
+    async def plan(withdrawer: Withdrawer) -> None:
+        texts = await _contributed_texts(withdrawer, owner, lambda name: name not in examples)
+        present = [text for each in examples.values() for text in texts_of(json.dumps(each))]
+        still_there = {found for each in present for found in texts.found_in(each)}
+        await withdrawer.texts(owner.peer_id, ExampleTexts(texts.all - still_there))
+
+    return await run_withdrawal(session, owner, data_dir, plan)
+
+
+def _own_contributions(withdrawer: Withdrawer, owner: KeyPair) -> list[Withdrawal]:
+    return [each for each in withdrawer.of_author(owner.peer_id) if each.are_chat_examples]
+
+
+async def _contributed_texts(
+    withdrawer: Withdrawer, owner: KeyPair, is_chosen: Callable[[str], bool]
+) -> ExampleTexts:
+    """The texts of the user's contributed examples whose ids are chosen."""
+
+    def chosen_in(records: RecordSource) -> list[ExampleText]:
+        rows = (row for row in records.rows() if is_chosen(example_id(json.loads(row.text))))
+        return [text for row in rows for text in texts_of(row.text, is_from_chat=True)]
+
+    found: list[ExampleText] = []
+    for entry in _own_contributions(withdrawer, owner):
+        if (records := await withdrawer.records(entry)) is not None:
+            found += await cancellable(chosen_in, records)
+    return ExampleTexts(found)
 
 
 async def contribute(
@@ -115,18 +163,14 @@ async def contribute(
     examples: Mapping[str, Example],
     dates: Mapping[str, datetime] = {},
 ) -> dict[str, Any]:
-    """Registers examples, and withdraws all other ones. Raises as `datasets.register`.
+    """Registers examples, and drops earlier contributions that no governor has accepted.
 
-    Returns as `last_contribution`, with the result of `take_back` as `withdrawn`. Without examples,
-    it has only those two keys.
+    Returns as `last_contribution`; without examples, only that key. Raises as `datasets.register`.
 
     Args:
         dates: when they were saved, so that the newest of several members' corrections can win.
     """
-    withdrawn = await take_back(
-        session, owner, (lambda name: name not in examples) if examples else None
-    )
-    row = {"examples": list(examples), "withdrawn": withdrawn}
+    row = {"examples": list(examples)}
     held, statuses = await with_timeout(stored_datasets(session))
     dataset = await _register(session, owner, examples, dates) if examples else None
     for earlier in _contributions(held, owner):

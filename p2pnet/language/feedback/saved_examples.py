@@ -20,6 +20,7 @@ from typing import Any
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.units import format_size
 from p2pnet.errors import UsageError, file_errors
+from p2pnet.language.feedback.example_texts import ExampleTexts, texts_of
 from p2pnet.language.feedback.revisions import Revision, revised
 
 SAVED_EXAMPLES_MAX = 10_000
@@ -56,6 +57,11 @@ def new_example(
 def example_id(example: Example) -> str:
     """Identifies an example by its content. The first half depends only on its kind and prompt."""
     return _id_prefix(example, example["prompt"]) + _half_id(example)
+
+
+def have_same_prompt(one_id: str, other_id: str) -> bool:
+    """Whether two examples are of one kind, and differ at most in their replies."""
+    return one_id[:_HALF_ID] == other_id[:_HALF_ID]
 
 
 def is_example_file(path: Path) -> bool:
@@ -182,6 +188,22 @@ class SavedExamples:
             with file_errors(f"{path} cannot be deleted"):
                 path.unlink(missing_ok=True)
 
+    def withdraw(self, texts: ExampleTexts) -> tuple[int, int]:
+        """Deletes the examples with these texts, and takes them out of the others' earlier turns.
+
+        Returns how many were deleted, and how many were shortened.
+        """
+        deleted = shortened = 0
+        for path, example in self._by_file().items():
+            if (rest := _without(example, texts)) == example:
+                continue
+            with file_errors(f"{path} cannot be changed"), suppress(FileNotFoundError):
+                if rest is not None:
+                    self._write(rest, path.stat().st_mtime)
+                path.unlink()
+            deleted, shortened = deleted + (rest is None), shortened + (rest is not None)
+        return deleted, shortened
+
     def _files_of(self, name: str) -> list[Path]:
         # A file that the user has edited by hand no longer has its id as its name.
         return [path for path, example in self._by_file().items() if example_id(example) == name]
@@ -200,6 +222,19 @@ class SavedExamples:
                         status = path.stat()
                         found.append((status.st_mtime_ns, path, status.st_size))
         return {path: size for _, path, size in sorted(found)}
+
+
+def _without(example: Example, texts: ExampleTexts) -> Example | None:
+    """An example without the earlier turns that are among the texts; None if its last ones are."""
+    found = {at for each in texts_of(json.dumps(example)) for at in texts.turns_in(each)}
+    if not found:
+        return example
+    prompt = example["prompt"]
+    turns = [at for at, turn in enumerate(prompt) if turn["role"] != "system"]
+    if max(found) >= len(turns) - 1:
+        return None
+    gone = {turns[at] for at in found}
+    return example | {"prompt": [turn for at, turn in enumerate(prompt) if at not in gone]}
 
 
 def _replaced_by(example: Example, original: str | None, files: Iterable[Path]) -> Iterator[Path]:

@@ -1,51 +1,98 @@
 """Withdraws an author's datasets, or single examples, from a community.
 
-The same example may be in several datasets: in each version of a contribution, and in a governor's
-excerpts of these. It is withdrawn from all of them.
+The same text may be in several datasets: in each version of a contribution, in a governor's
+excerpts of these, in other files, and as earlier turns of other examples. A `Withdrawer` finds all
+of them, and sends one statement, which a trusted node carries out completely or not at all.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
-from copy import deepcopy
+import asyncio
+import logging
+from bisect import bisect
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import replace
+from datetime import datetime
+from itertools import chain
+from pathlib import Path
 from typing import Any, Self
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.base.tasks import call_each, cancellable
+from p2pnet.base.keys import KeyPair
+from p2pnet.base.tasks import cancellable
 from p2pnet.base.text import counted
 from p2pnet.client import datasets
 from p2pnet.client.connection import online_trusted, with_timeout
 from p2pnet.client.session import Session
 from p2pnet.client.withdrawals import withdrawal_table
 from p2pnet.data.stored_records import holds_records
-from p2pnet.errors import P2PNetError, UnreachableError, UsageError
+from p2pnet.errors import MalformedError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.hops.refusals import NOT_GRANTED
-from p2pnet.language.data.messages import decoded
-from p2pnet.language.data.rows import Row
 from p2pnet.language.data.sources import StoredRecords
+from p2pnet.language.feedback.example_texts import ExampleTexts, texts_of
+from p2pnet.language.feedback.saved_examples import SavedExamples
 from p2pnet.records.community import Community
-from p2pnet.records.datasets import OpenDataset, sign_dataset, sign_drop
+from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.records.excerpts import Statuses
+from p2pnet.records.record_lines import describe_remainder
+from p2pnet.records.withdrawal_statements import Removal, sign_statement
 from p2pnet.records.withdrawals import is_training_data
 from p2pnet.storage.contributions import PENDING_MS
-from p2pnet.storage.transfers import transfer_s
+from p2pnet.storage.own_withdrawals import OwnWithdrawals
+from p2pnet.storage.withdrawal_sender import resend_lost, send_new
 from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for, why_not_withdrawn
-from p2pnet.v1.data_pb2 import DropDatasetRequest, Withdrawal
+from p2pnet.v1.data_pb2 import Withdrawal
 from p2pnet.v1.records_pb2 import Dataset
 
+logger = logging.getLogger(__name__)
+
 SEARCHED_BYTES_MAX = 64 << 20  # a larger dataset loses an example only if it is named
-WITHDRAW_TIMEOUT_S = 60.0
+ATTEMPTS_MAX = 16  # each one that fails has lost against another withdrawal
+_KEEPS_CHANGING = "nothing is withdrawn yet, since the data keeps changing: try again"
+
+
+async def run_withdrawal(
+    session: Session,
+    user: KeyPair,
+    data_dir: Path,
+    plan: Callable[[Withdrawer], Awaitable[None]],
+) -> dict[str, Any]:
+    """Sends what `plan` chooses. If another withdrawal comes first, it chooses again.
+
+    Returns some keys of `p2pnet data withdraw --json`. Outside a community it does nothing.
+
+    Raises:
+        UsageError: it is not allowed.
+        RemoteError: it can be repeated.
+    """
+    saved = {"deleted": 0, "shortened": 0}
+    if (community := await session.community()) is None:
+        return {"datasets": [], "jobs": [], "saved_examples": saved}
+    own = OwnWithdrawals(data_dir)
+    await resend_lost(session, own, community, await online_trusted(session, community))
+    for _ in range(ATTEMPTS_MAX):
+        withdrawer = await Withdrawer.open(session, user, community, own)
+        try:
+            await plan(withdrawer)
+            # They go first, since an interrupted command could not find the texts again.
+            deleted, shortened = await asyncio.to_thread(
+                SavedExamples(data_dir).withdraw, withdrawer.own_texts
+            )
+            saved["deleted"] += deleted
+            saved["shortened"] += shortened
+            return await withdrawer.send() | {"saved_examples": saved}
+        except RemoteError:
+            if (await withdrawal_table(session, community)).digest == withdrawer.table.digest:
+                raise
+    raise UnreachableError(_KEEPS_CHANGING)
 
 
 class Withdrawer:
-    """One request of `user`. Its methods raise UsageError, or RemoteError if they can be repeated.
+    """One attempt of `user`: first it is told what to withdraw, and then it sends that.
 
     Attributes:
-        entries: the community's training data before the request, by id, also what has expired.
+        entries: the community's training data, by id, also what has expired.
+        own_texts: those of the user's texts that it withdraws.
     """
 
     def __init__(
@@ -53,34 +100,38 @@ class Withdrawer:
         session: Session,
         user: KeyPair,
         community: Community,
-        held: datasets.Held,
-        statuses: Statuses,
+        own: OwnWithdrawals,
+        listing: tuple[datasets.Held, Statuses],
         table: WithdrawalTable,
     ) -> None:
-        self._session, self._user = session, user
-        self.community, self.held, self.statuses = community, held, statuses
+        self._session, self._user, self._own = session, user, own
+        self.community, self.table = replace(community, replaced=table.replaced), table
+        self.held, self.statuses = held, statuses = listing
+        present = held.keys() - table.replaced.keys()
         found = [each for each in table if not each.withdrawn_at_ms] + [
             entry_for(dataset, statuses[name])
             for name, (dataset, _) in held.items()
-            if is_training_data(dataset, statuses[name]) and name not in table.replaced
+            if name in present and is_training_data(dataset, statuses[name])
+            if dataset.about.records.remainder_of not in present  # or it does not count yet
         ]
-        # Excerpts come first: they would go with an original that has no remainder.
         found.sort(key=lambda each: (each.original == each.dataset_id, each.created_at_ms))
         self.entries = {each.dataset_id: each for each in found}
-        self._done: list[dict[str, Any]] = []
-        self._jobs: dict[str, None] = {}
+        self.own_texts = ExampleTexts(())
+        self._records: dict[str, StoredRecords] = {}
+        self._removals: dict[str, Removal] = {}
 
     @classmethod
-    async def open(cls, session: Session, user: KeyPair, community: Community) -> Self:
-        """Asks the trusted nodes what they have."""
-        held, statuses = await with_timeout(datasets.stored_datasets(session))
+    async def open(
+        cls, session: Session, user: KeyPair, community: Community, own: OwnWithdrawals
+    ) -> Self:
+        """Asks the trusted nodes what they have, until no withdrawal comes between."""
         table = await with_timeout(withdrawal_table(session, community))
-        community = replace(community, replaced=table.replaced)
-        return cls(session, user, community, held, statuses, table)
-
-    def to_json(self) -> dict[str, Any]:
-        """What it has done so far, with keys of `p2pnet data withdraw --json`."""
-        return {"datasets": self._done, "jobs": list(self._jobs)}
+        for _ in range(ATTEMPTS_MAX):
+            listing = await with_timeout(datasets.stored_datasets(session))
+            before, table = table, await with_timeout(withdrawal_table(session, community))
+            if table.digest == before.digest:
+                return cls(session, user, community, own, listing, table)
+        raise UnreachableError(_KEEPS_CHANGING)
 
     def of_author(self, author: str) -> list[Withdrawal]:
         """An author's data. A governor's job on stored datasets has the data of their authors."""
@@ -112,113 +163,139 @@ class Withdrawer:
             if why := why_not_withdrawn(self.community, entry, self._user.peer_id):
                 raise UsageError(f"{entry.name or entry.dataset_id} stays: {why}")
 
-    async def whole(self, entries: Collection[Withdrawal]) -> None:
-        """Withdraws these completely."""
-        self.check_allowed(entries)
-        for entry in entries:
-            await self._send(entry)
+    async def records(self, entry: Withdrawal) -> StoredRecords | None:
+        """A dataset's records; None if it has expired, or has other data."""
+        name = entry.dataset_id
+        if name not in self.held or not holds_records(self.held[name][0].about):
+            return None
+        if name not in self._records:
+            dataset, holders = self.held[name]
+            samples = await datasets.download(self._session, dataset, holders)
+            self._records[name] = StoredRecords(dataset, samples.x)
+        return self._records[name]
 
-    async def numbered_examples(self, entry: Withdrawal, numbers: Collection[int]) -> None:
-        """Withdraws a dataset's examples, counted from 0, from all data of its author."""
+    async def present_numbers(self, dataset_id: str, numbers: Collection[int]) -> set[int] | None:
+        """The numbers that examples of a dataset have in its last remainder, unless they are gone.
+
+        None if somebody else has made a remainder, so that only that person's statement tells.
+        """
+        saved = await asyncio.to_thread(self._own.read, self.community.community_id)
+        removals = (each for statement, _ in saved for each in statement.removals.values())
+        by_remainder = {each.remainder_id: each for each in removals if each.remainder}
+        present = set(numbers)
+        while (entry := self.table.get(dataset_id)) is not None and entry.withdrawn_at_ms:
+            if not self.table.replaced[dataset_id]:
+                return set()
+            if (removal := by_remainder.get(dataset_id := entry.remainder)) is None:
+                return None
+            gone = sorted(removal.examples)
+            present = {number - bisect(gone, number) for number in present - removal.examples}
+        return present
+
+    async def numbered_texts(self, entry: Withdrawal, numbers: Collection[int]) -> ExampleTexts:
+        """The texts of a dataset's examples, counted from 0."""
         self.check_allowed([entry])
         name = entry.name or entry.dataset_id
-        if entry.dataset_id not in self.held or not holds_records(self._about(entry)):
+        if (records := await self.records(entry)) is None:
             raise UsageError(f"{name} has no conversations: withdraw all of it, without --examples")
-        records = await self._records(entry)
-        keys = await cancellable(lambda: [_key(row) for row in records.rows()])
-        if not all(0 <= number < len(keys) for number in numbers):
+        rows = await cancellable(lambda: [row.text for row in records.rows()])
+        if not all(0 <= number < len(rows) for number in numbers):
             raise UsageError(
-                f"{name} has {counted(len(keys), 'example')}: give the numbers of `p2pnet data "
+                f"{name} has {counted(len(rows), 'example')}: give the numbers of `p2pnet data "
                 "read`, which counts from 0"
             )
-        chosen = {keys[number] for number in numbers}
-        searched = [
-            each
-            for each in self.of_author(entry.author)
-            if each.original == entry.original
-            or each.dataset_id not in self.held
-            or self._about(each).size_bytes <= SEARCHED_BYTES_MAX
-        ]
-        await self.examples(searched, lambda row: _key(row) in chosen)
+        chosen = (texts_of(rows[at], is_from_chat=entry.are_chat_examples) for at in numbers)
+        return await cancellable(ExampleTexts, chain.from_iterable(chosen))
 
-    async def examples(
-        self, entries: Collection[Withdrawal], is_withdrawn: Callable[[Row], bool]
+    def whole(self, entries: Collection[Withdrawal]) -> None:
+        """Chooses these datasets completely."""
+        self.check_allowed(entries)
+        for name in (each.dataset_id for each in entries):
+            self._removals[name] = Removal(name, self.held[name][0] if name in self.held else None)
+
+    async def texts(self, author: str, texts: ExampleTexts, original: str = "") -> None:
+        """Chooses all of an author's examples that have one of these texts.
+
+        Args:
+            original: a dataset whose versions are searched however large they are.
+        """
+        if not texts.all:
+            return
+        if author == self._user.peer_id:
+            self.own_texts = texts
+        entries, saved_at = self.of_author(author), list[datetime]()
+        for entry in (each for each in entries if each.dataset_id in self.held):
+            about = self.held[entry.dataset_id][0].about
+            is_too_large = about.size_bytes > SEARCHED_BYTES_MAX and entry.original != original
+            if holds_records(about) and is_too_large:
+                logger.warning(
+                    "%s is too large to search: if it has the text too, withdraw it there",
+                    entry.name or entry.dataset_id,
+                )
+            elif (records := await self.records(entry)) is not None:
+                found = await cancellable(_rows_with, records, texts)
+                saved_at += filter(None, found.values())
+                await self._choose_rows(entry, records, frozenset(found))
+        if saved_at:  # an expired contribution had all examples that were saved by then
+            since_ms = int(1000 * min(saved_at).timestamp())
+            expired = (each for each in entries if each.dataset_id not in self.held)
+            self.whole(
+                [it for it in expired if it.are_chat_examples and it.created_at_ms >= since_ms]
+            )
+
+    async def _choose_rows(
+        self, entry: Withdrawal, records: StoredRecords, numbers: frozenset[int]
     ) -> None:
-        """Withdraws some examples from those of the datasets that have them."""
-        found: list[tuple[Withdrawal, StoredRecords, dict[int, Row]]] = []
-        for entry in entries:
-            if entry.dataset_id in self.held and holds_records(self._about(entry)):
-                records = await self._records(entry)
-                if rows := await cancellable(_rows_where, records, is_withdrawn):
-                    found.append((entry, records, rows))
-        # An expired contribution from the chat had all examples that were saved by then.
-        saved = [row.saved for _, _, rows in found for row in rows.values() if row.saved]
-        for entry in entries:
-            is_expired = entry.dataset_id not in self.held and entry.are_chat_examples
-            if is_expired and saved and entry.created_at_ms >= int(1000 * min(saved).timestamp()):
-                await self._send(entry)
-        for entry, records, rows in found:
-            await self._withdraw_rows(entry, records, rows.keys())
+        if not numbers:
+            return
+        whole = self.held[name := entry.dataset_id][0]
+        about = await cancellable(describe_remainder, whole, records.lines, numbers)
+        if about.records.count:
+            self._removals[name] = Removal(name, whole, numbers, self._sign(entry, about))
+        else:
+            self.whole([entry])
 
-    def _about(self, entry: Withdrawal) -> Dataset:
-        return self.held[entry.dataset_id][0].about
+    def _sign(self, entry: Withdrawal, remainder: Dataset) -> OpenDataset:
+        if entry.author != self._user.peer_id:
+            remainder.records.excerpt_of.author = entry.author
+            remainder.records.excerpt_of.dataset_id = entry.original
+        if remainder.records.HasField("excerpt_of"):
+            remainder.expires_at_ms = wall_ms() + PENDING_MS
+        return sign_dataset(self._user, remainder)
 
-    async def _records(self, entry: Withdrawal) -> StoredRecords:
-        dataset, holders = self.held[entry.dataset_id]
-        return StoredRecords(dataset, (await datasets.download(self._session, dataset, holders)).x)
-
-    async def _withdraw_rows(
-        self, entry: Withdrawal, records: StoredRecords, numbers: Collection[int]
-    ) -> None:
-        session, user, whole = self._session, self._user, self._about(entry)
-        samples, count = await cancellable(records.without, numbers)
-        if not count:
-            return await self._send(entry)
-        facts = deepcopy(whole)
-        facts.records.count, facts.records.remainder_of = count, entry.dataset_id
-        if entry.author != user.peer_id:
-            facts.records.excerpt_of.author = entry.author
-            facts.records.excerpt_of.dataset_id = entry.original
-        about = deepcopy(
-            (await datasets.sign(user, whole.name, samples, facts, whole.author_name)).about
-        )
-        about.created_at_ms = whole.created_at_ms  # of several replies, the newest one wins
-        if about.records.HasField("excerpt_of"):
-            about.expires_at_ms = wall_ms() + PENDING_MS
-        await datasets.upload(session, remainder := sign_dataset(user, about), samples)
+    async def send(self) -> dict[str, Any]:
+        """Signs, saves and sends what was chosen. Returns and raises as `run_withdrawal`."""
+        removals, community = list(self._removals.values()), self.community
+        if not removals:
+            return {"datasets": [], "jobs": []}
         try:
-            return await self._send(entry, remainder, len(numbers))
-        except UsageError:
-            with suppress(P2PNetError):
-                await with_timeout(datasets.drop(session, user, remainder.dataset_id))
-            raise
-
-    async def _send(
-        self, entry: Withdrawal, remainder: OpenDataset | None = None, examples: int | None = None
-    ) -> None:
-        """One trusted node is enough, since the others learn it from there."""
-        name, rest = entry.name or entry.dataset_id, remainder.dataset_id if remainder else ""
-        drop = sign_drop(self._user, entry.dataset_id, is_withdrawal=True, remainder=rest)
-        timeout_s = WITHDRAW_TIMEOUT_S + (
-            transfer_s(remainder.about.size_bytes) if remainder else 0
-        )
-        online = await online_trusted(self._session, self.community)
-        replies = await call_each(self._session, online, DropDatasetRequest(drop=drop), timeout_s)
-        refusals = [reply.refusal for reply in replies.values() if reply.HasField("refusal")]
-        if len(refusals) == len(replies):
-            for refusal in refusals:
-                if refusal.code == NOT_GRANTED:
-                    raise UsageError(f"{name} stays: {refusal.detail}")
-            why = refusals[0].detail if refusals else "no trusted node answers"
-            raise UnreachableError(f"{name} is not withdrawn yet ({why}): try again")
-        self._jobs |= dict.fromkeys(job for reply in replies.values() for job in reply.stopped)
-        row = {"dataset_id": entry.dataset_id, "name": entry.name}
-        self._done.append(row | {"examples": examples, "remainder": rest or None})
+            statement = sign_statement(self._user, community.community_id, wall_ms(), removals)
+        except MalformedError:
+            raise UsageError("that is too much at once: withdraw it in several parts") from None
+        online = await online_trusted(self._session, community)
+        await asyncio.to_thread(self._own.add, statement)
+        try:
+            jobs = await send_new(self._session, self._own, online, statement)
+        except RemoteError as error:
+            if isinstance(error, RefusedError) and error.code == NOT_GRANTED:
+                raise UsageError(f"nothing is withdrawn: {error}") from None
+            raise UnreachableError(f"it is not withdrawn yet ({error}): try again") from None
+        rows = [
+            {
+                "dataset_id": each.dataset_id,
+                "name": self.entries[each.dataset_id].name,
+                "examples": len(each.examples) or None,
+                "remainder": each.remainder_id or None,
+            }
+            for each in removals
+        ]
+        return {"datasets": rows, "jobs": jobs}
 
 
-def _key(row: Row) -> bytes:
-    return sha256(json.dumps(decoded(row.text), sort_keys=True).encode())
-
-
-def _rows_where(records: StoredRecords, is_chosen: Callable[[Row], bool]) -> dict[int, Row]:
-    return {number: row for number, row in enumerate(records.rows()) if is_chosen(row)}
+def _rows_with(records: StoredRecords, texts: ExampleTexts) -> dict[int, datetime | None]:
+    """The numbers of the rows that have one of the texts, each with the time when it was saved."""
+    return {
+        number: row.saved
+        for number, row in enumerate(records.rows())
+        if any(texts.found_in(each) for each in texts_of(row.text))
+    }

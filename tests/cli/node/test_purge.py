@@ -33,7 +33,7 @@ OURS = [
     *(f"downloads/.put-{DIGEST}", "traffic", "licenses/0123456789abcdef.txt"),
     *(f"replies/{DIGEST}", f"replies/.{DIGEST}.123"),
     *("left_community", "standings", ".standings.123", f"charter.{ID}"),
-    *("swarm", "pause", f"prompts/{ID}"),
+    *("swarm", "pause", f"prompts/{ID}", f"withdrawals/{ID}", f"withdrawals/{ID}.new"),
 ]
 OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next node removes them
 THEIRS = ["thesis.txt", "datasets/photos.zip", "blobs/README", "keeper/of/bees", "events.json"]

@@ -71,7 +71,8 @@ class User(AsyncClient):
     """The real client, on an in-memory swarm."""
 
     def __init__(self, swarm: MemorySwarm, name: str, lists: ListStore) -> None:
-        super().__init__(data_dir=swarm.directory / "users" / name)
+        self.data_dir = swarm.directory / "users" / name
+        super().__init__(data_dir=self.data_dir)
         self._session, self._key = SessionWithLists(swarm, name, lists), keypair_of(name)
 
     def owner(self) -> KeyPair:
