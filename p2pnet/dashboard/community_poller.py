@@ -61,12 +61,17 @@ class CommunityPoller:
 
     Args:
         actions_done: counts the user's actions, after each of which peers are asked at once.
+        on_withdrawal: is told regularly when accepted data was last withdrawn.
     """
 
     def __init__(
-        self, session: Session, board: Board, actions_done: Callable[[], int] = lambda: 0
+        self,
+        session: Session,
+        board: Board,
+        actions_done: Callable[[], int] = lambda: 0,
+        on_withdrawal: Callable[[int], None] = lambda at_ms: None,
     ) -> None:
-        self._actions_done = actions_done
+        self._actions_done, self._on_withdrawal = actions_done, on_withdrawal
         self._session, self._board = session, board
         self._community: Community | None = None
         self._replaced: Mapping[str, str] = {}  # as the trusted nodes have last said
@@ -199,6 +204,8 @@ class CommunityPoller:
     async def _withdrawn_weights(self, community: Community) -> Any:
         """This reads all logs, so it is repeated only after a change."""
         withdrawn = await withdrawals(self._session)
+        if accepted := [each for each in withdrawn if each.was_accepted]:
+            self._on_withdrawal(accepted[-1].withdrawn_at_ms)
         networks = self._board.get("community/networks"), self._job_states()
         inputs = len(withdrawn), community.release, self._actions_done(), networks
         if inputs == self._weights_read_for:

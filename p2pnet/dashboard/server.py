@@ -216,7 +216,10 @@ class Dashboard:
         return any(run.to_json()["state"] == "running" for run in self._runner.runs.values())
 
     async def _poll_community(self, board: Board) -> None:
-        poller = CommunityPoller(self._session, board, lambda: self._runner.finished)
+        runner = self._runner
+        poller = CommunityPoller(
+            self._session, board, lambda: runner.finished, runner.delete_comparisons
+        )
         await poller.run(with_timeline=True)
 
     async def owner(self, request: web.Request) -> web.Response:

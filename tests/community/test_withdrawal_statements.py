@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,14 @@ from data_contributions import (
     trained,
 )
 
+from p2pnet import AsyncClient
 from p2pnet.client.withdrawals import withdrawals
 from p2pnet.community.dataset_withdrawal import report_lines
+from p2pnet.dashboard.community_poller import CommunityPoller
+from p2pnet.dashboard.governing.actions import Compare, Result
+from p2pnet.dashboard.governing.comparison_view import comparison_of
+from p2pnet.dashboard.governing.runner import ActionRunner
+from p2pnet.dashboard.watcher import Board
 from p2pnet.errors import UsageError
 from p2pnet.language.feedback.saved_examples import SavedExamples, new_example
 from p2pnet.storage.dataset_service import UPKEEP_S
@@ -186,3 +193,23 @@ async def test_a_damaged_statement_does_not_prevent_further_ones(
         await club.eve.withdraw_data(rest, examples=[0])
         assert await trained(club) == ["c"]
         assert "only the trusted nodes know" in caplog.text
+
+
+async def test_the_dashboard_deletes_comparisons_from_before_a_withdrawal(tmp_path: Path) -> None:
+    class Quoting(Compare):
+        async def run(self, client: AsyncClient) -> Result:
+            return comparison_of(None) | {"changes": ["in hospital"]}
+
+    async with community(tmp_path) as club:
+        await accept(club, "faq", SECRET, A)
+        runner = ActionRunner(lambda: nullcontext(club.ann))
+        poller = CommunityPoller(club.ann.session, Board(), on_withdrawal=runner.delete_comparisons)
+        earlier = runner.start(Quoting(model="week1", release="best"), {})
+        await asyncio.sleep(SETTLED_S)
+        await club.eve.withdraw_data("faq", examples=[0])
+        await asyncio.sleep(1)
+        later = runner.start(Quoting(model="week2", release="best"), {})
+        await poller._withdrawn_weights(club.swarm.community)
+        assert "hospital" not in str(earlier.to_json())
+        assert "withdrawn" in earlier.error
+        assert later.result

@@ -229,6 +229,19 @@ def test_a_worse_models_replies_stay_text_and_its_compared_step_is_released(
     browsers.expect(dialog.get_by_role("alert")).to_have_text("Not now.")
 
 
+def test_an_open_comparison_disappears_after_a_withdrawal(page: browsers.Page) -> None:
+    result = {"step": 60, "against": "", "counts": [], "changes": [], "warnings": []}
+    run = {"id": "1", "kind": "compare", "subject": "week1", "state": "done", "warnings": []}
+    run |= {"values": {"model": "week1"}, "result": result | {"notes": ["in hospital"]}}
+    show(page, community("plain"), GOVERNOR | {"governing/runs": [run]})
+    page.get_by_role("button", name="Show").click()
+    dialog = page.get_by_role("dialog")
+    browsers.expect(dialog).to_contain_text("hospital")
+    run |= {"state": "failed", "result": None, "error": "data was withdrawn", "command": ""}
+    browsers.expect(dialog).to_contain_text("Data was withdrawn")
+    browsers.expect(dialog.get_by_text("hospital")).to_be_hidden()
+
+
 def test_an_earlier_release_is_rolled_back_to_by_its_number(page: browsers.Page) -> None:
     view = community("plain")
     releases = view["community/decisions"]["releases"]

@@ -96,6 +96,11 @@ def _outcome(proposal: Mapping[str, Any]) -> Result:
     return pick(proposal, "stage missing") | {"number": proposal.get("release_number")}
 
 
+def has_comparison(result: Result) -> bool:
+    """Whether an action's result is a comparison, or has one that stopped a release."""
+    return "stopped_by" in result or "changes" in result
+
+
 async def _unless_worse(signing: Awaitable[Mapping[str, Any]]) -> Result:
     """The outcome, or else the comparison that has stopped a release."""
     try:

@@ -13,9 +13,10 @@ from typing import Any
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base import waits
+from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import loop_time
 from p2pnet.client.submission import NameTakenError
-from p2pnet.dashboard.governing.actions import PROGRESS_LISTENER, Action, Result
+from p2pnet.dashboard.governing.actions import PROGRESS_LISTENER, Action, Result, has_comparison
 from p2pnet.errors import P2PNetError, UsageError
 
 logger = logging.getLogger(__name__)
@@ -44,6 +45,7 @@ class Run:
     shown: dict[str, Any]
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     began: float = field(default_factory=loop_time)
+    began_at_ms: int = field(default_factory=wall_ms)
     waiting: str = ""
     progress: tuple[str, float] | None = None
     warnings: list[str] = field(default_factory=list)
@@ -108,6 +110,12 @@ class ActionRunner:
             task.cancel()
             await asyncio.wait([task])
         self.runs.pop(run_id, None)
+
+    def delete_comparisons(self, withdrawn_at_ms: int) -> None:
+        """Deletes those that began before a withdrawal, since they quote examples and replies."""
+        for run in self.runs.values():
+            if run.result and has_comparison(run.result) and run.began_at_ms <= withdrawn_at_ms:
+                run.result, run.error = None, "data was withdrawn since this comparison: repeat it"
 
     async def close(self) -> None:
         """Interrupts all actions."""

@@ -190,6 +190,8 @@ async function dismiss(run) {
 }
 
 export function drawActions() {
+  const compared = runs.find(run => run.id == draft?.compared?.id);
+  if (compared?.error) return showRun(compared);  // a withdrawal has deleted the comparison
   const shown = runs.find(run => run.id == shownId);
   if (shown) drawRun(shown);
   else if (shownId) $("action").close();  // another tab has dismissed it
