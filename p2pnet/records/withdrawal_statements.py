@@ -6,7 +6,7 @@ of the text. It has all that a trusted node needs to carry it out, also one that
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base import keys
@@ -18,6 +18,7 @@ from p2pnet.v1.common_pb2 import Signed
 from p2pnet.v1.data_pb2 import Withdrawal, WithdrawalStatement, WithdrawnData
 
 WITHDRAWAL_BYTES_MAX = 4 << 20
+COPIES_MAX = 128  # the newest ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,14 +54,20 @@ class Statement:
     community_id: str
     signed_at_ms: int
     removals: Mapping[str, Removal]
+    copies: Sequence[OpenDataset]
     signed: Signed
 
 
 def sign_statement(
-    signer: KeyPair, community_id: str, now_ms: int, removals: Iterable[Removal]
+    signer: KeyPair,
+    community_id: str,
+    now_ms: int,
+    removals: Iterable[Removal],
+    copies: Sequence[OpenDataset] = (),
 ) -> Statement:
     """Raises MalformedError if it is too large."""
     content = WithdrawalStatement(community=community_id, signed_at_ms=now_ms)
+    content.copies.extend(each.signed for each in copies[-COPIES_MAX:])
     for each in removals:
         content.data.add(
             dataset_id=each.dataset_id,
@@ -80,7 +87,8 @@ def open_statement(signed: Signed) -> Statement:
     if not removals or content.signed_at_ms <= 0:
         raise MalformedError("a withdrawal names no dataset, or has no time")
     signer = peer_id_of(signed.public_key)
-    return Statement(signer, content.community, content.signed_at_ms, removals, signed)
+    copies = [open_dataset(each) for each in content.copies[-COPIES_MAX:]]
+    return Statement(signer, content.community, content.signed_at_ms, removals, copies, signed)
 
 
 def _open_removal(data: WithdrawnData, signer: bytes) -> Removal:

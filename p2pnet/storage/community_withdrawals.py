@@ -24,7 +24,12 @@ from p2pnet.records.withdrawal_statements import Removal, Statement
 from p2pnet.records.withdrawals import is_training_data
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for, why_not_withdrawn
+from p2pnet.storage.withdrawal_table import (
+    WithdrawalTable,
+    entry_for,
+    job_copies,
+    why_not_withdrawn,
+)
 from p2pnet.storage.withdrawn_jobs import end_jobs
 from p2pnet.v1 import data_pb2
 from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
@@ -103,6 +108,9 @@ class CommunityWithdrawals:
                         raise
                     logger.info("dataset %s is not withdrawn again: %s", name, error)
             await self._save(community, entries, statement)
+            known = self._stored.kept.keys() | self.table.replaced.keys()
+            lost = (each for each in statement.copies if each.dataset_id not in known)
+            entries += job_copies(community, lost, entries)
             await self._apply(community, entries)
 
     def _new_entry(

@@ -14,7 +14,13 @@ from p2pnet.base.keys import sha256
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.excerpts import original_of
-from p2pnet.records.withdrawals import has_name_of, is_training_data, replacements, was_usable
+from p2pnet.records.withdrawals import (
+    has_name_of,
+    is_training_data,
+    may_contain,
+    replacements,
+    was_usable,
+)
 from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
 
 WITHDRAWALS_MAX = 8192
@@ -178,6 +184,22 @@ class WithdrawalTable:
                 if dataset.dataset_id not in self.replaced and is_training_data(dataset, status)
             ]
             self.merge(community, copies)
+
+
+def job_copies(
+    community: Community, datasets: Iterable[OpenDataset], withdrawn: Iterable[Withdrawal]
+) -> list[Withdrawal]:
+    """The withdrawals of the jobs' copies among some datasets, judged by their descriptors."""
+    causes, found = list(withdrawn), []
+    for copy in sorted(datasets, key=lambda each: each.about.created_at_ms):
+        name, about = copy.dataset_id, copy.about
+        status = DatasetStatus(dataset_id=name, by_governor=True)
+        if about.name or not (community.is_by_governor(copy) and is_training_data(copy, status)):
+            continue
+        if cause := next((each for each in causes if may_contain(name, about, each)), None):
+            found.append(entry := _entry_for_copy(copy, status, cause))
+            causes.append(entry)
+    return found
 
 
 def _entry_for_copy(copy: OpenDataset, status: DatasetStatus, cause: Withdrawal) -> Withdrawal:

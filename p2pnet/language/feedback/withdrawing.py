@@ -11,6 +11,7 @@ import asyncio
 import logging
 from bisect import bisect
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from copy import deepcopy
 from dataclasses import replace
 from datetime import datetime
 from itertools import chain
@@ -40,7 +41,12 @@ from p2pnet.records.withdrawals import is_training_data
 from p2pnet.storage.contributions import PENDING_MS
 from p2pnet.storage.own_withdrawals import OwnWithdrawals
 from p2pnet.storage.withdrawal_sender import resend_lost, send_new
-from p2pnet.storage.withdrawal_table import WithdrawalTable, entry_for, why_not_withdrawn
+from p2pnet.storage.withdrawal_table import (
+    WithdrawalTable,
+    entry_for,
+    job_copies,
+    why_not_withdrawn,
+)
 from p2pnet.v1.data_pb2 import Withdrawal
 from p2pnet.v1.records_pb2 import Dataset
 
@@ -263,13 +269,24 @@ class Withdrawer:
             remainder.expires_at_ms = wall_ms() + PENDING_MS
         return sign_dataset(self._user, remainder)
 
+    def _job_copies(self, now_ms: int) -> list[OpenDataset]:
+        withdrawn = [deepcopy(self.entries[name]) for name in self._removals]
+        for entry in withdrawn:
+            entry.withdrawn_at_ms = now_ms
+        stored = (dataset for dataset, _ in self.held.values())
+        copies = job_copies(self.community, stored, withdrawn)
+        return [self.held[each.dataset_id][0] for each in copies]
+
     async def send(self) -> dict[str, Any]:
         """Signs, saves and sends what was chosen. Returns and raises as `run_withdrawal`."""
         removals, community = list(self._removals.values()), self.community
         if not removals:
             return {"datasets": [], "jobs": []}
+        now_ms = wall_ms()
         try:
-            statement = sign_statement(self._user, community.community_id, wall_ms(), removals)
+            statement = sign_statement(
+                self._user, community.community_id, now_ms, removals, self._job_copies(now_ms)
+            )
         except MalformedError:
             raise UsageError("that is too much at once: withdraw it in several parts") from None
         online = await online_trusted(self._session, community)
