@@ -1,8 +1,10 @@
 """R41: what an author takes back is gone, as text, as tokens and as weights.
 
 A seed draws authors, excerpts, releases that build on each other, a rollback, queued jobs, and who
-withdraws what while which nodes are off. A release, a handover and restarts follow. The short form
-has up to two releases before the withdrawal and two seeds in CI; as written, up to five and 40.
+withdraws what while which nodes are off. The text is also in another format and as an earlier turn,
+the request is sent twice at once, and a lone trusted node loses it. A release, a handover and
+restarts follow. The short form has up to two releases before the withdrawal and two seeds in CI; as
+written, up to five and 40.
 `tests/cluster/releases/test_r41_real_nodes.py` has the story on three real nodes.
 """
 
@@ -30,12 +32,16 @@ from p2pnet.community.migration import migration
 from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.log import provenance
 from p2pnet.records.member_keys import fingerprint
+from p2pnet.storage import withdrawal_sender
+from p2pnet.storage.own_withdrawals import OwnWithdrawals
 from p2pnet.storage.referenced_states import needed_states
 from p2pnet.storage.volunteer_cache import EVICT_EVERY_S, VolunteerCache
+from p2pnet.storage.withdrawal_sender import WithdrawalSender
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio", limit_s=36000), pytest.mark.more]
 
 SECRET = "QuinceXylophone"
+NOTE = "a note of the author"
 HEIR, VOLUNTEERS = "n", "xy"
 CLEANUP_S = 2 * EVICT_EVERY_S + 10
 SEEDS = range(40 if SCALE.as_written else 8)
@@ -64,9 +70,9 @@ class Story(Club):
             node = swarm.add(name)
             node.machine.on_boot.append(partial(self._booted, node))
         super().__init__(swarm, self.trusted)
+        self.governor, self.author = self.founder, self.user("user of x")
         for node in swarm.nodes.values():
             self._booted(node)
-        self.governor, self.author = self.founder, self.user("user of x")
         self.learned: set[str] = set()
         self.states: set[str] = set()
         self.innocent_states: set[str] = set()
@@ -82,6 +88,8 @@ class Story(Club):
             node.host.start()
             node.blobs.reclaimer.start()
             VolunteerCache(node, node.blobs, node.datasets.held).start()
+            for user in {"x": [self.author], "a": [self.founder]}.get(node.name, ()):
+                WithdrawalSender(node, OwnWithdrawals(user.data_dir)).start()
 
         node.loop.enter(start)
 
@@ -135,6 +143,18 @@ class Story(Club):
         self.is_secret_in_mix |= SECRET in replies
         return dataset_id
 
+    async def accept_notes(self) -> None:
+        """The author's file has the secret example in another format, and as an earlier turn."""
+        texts = f"What is {SECRET[::-1]}?", SECRET, "Sure?", "Yes"
+        roles = zip(("user", "assistant") * 2, texts, strict=True)
+        rows = [
+            {"question": texts[0], "answer": SECRET},
+            {"messages": [{"role": role, "content": text} for role, text in roles]},
+            {"question": "What else?", "answer": NOTE},
+        ]
+        await self.decide(add_data=(await self.author.register_data("notes", rows))["dataset_id"])
+        self.kept.add(NOTE)
+
     async def begin_job(self, start: str, **options: Any) -> Any:
         base = await self.governor.network(start)
         return await base.fine_tune(**JOB | options)
@@ -161,6 +181,7 @@ class Story(Club):
         for week in range(weeks):
             if week == contributed_in:
                 dataset_id = await self.accept(self.author, "the author's other reply", SECRET)
+                await self.accept_notes()
             # The first adapter has the default name, which the job after the withdrawal would get.
             name = f"week{week}" if week else ""
             await self.release(rng.choice(["lm", "club"]) if week else "lm", name=name)
@@ -175,13 +196,13 @@ class Story(Club):
             jobs.append(await self.begin_job("lm", name="running", epochs=10_000))
             jobs.append(await self.begin_job("lm", name="queued", after="running"))
         if (how := self.rng.choice(["example", "all", "governor"])) == "example":
-            told = await self.author.withdraw_data(dataset_id, examples=[1])
+            request = partial(self.author.withdraw_data, dataset_id, examples=[1])
         else:
-            self.kept.remove("the author's other reply")
-            if how == "all":
-                told = await self.author.withdraw_data()
-            else:
-                told = await self.governor.withdraw_data(author=self.author.owner().peer_id)
+            self.kept -= {"the author's other reply", NOTE}
+            request = self.author.withdraw_data
+            if how == "governor":
+                request = partial(self.governor.withdraw_data, author=self.author.owner().peer_id)
+        told = max(await asyncio.gather(request(), request()), key=lambda row: len(row["datasets"]))
         self.is_secret_in_mix = False
         releases = {f"club@v{row['number']}": row["name"] for row in await self.bob.releases()}
         named = {*told["networks"], *(releases[title] for title in told["releases"])}
@@ -192,6 +213,14 @@ class Story(Club):
             assert (await asyncio.wait_for(ended(job), 600))["state"] != "done"
             if (await job.status()).committed_step:
                 await self.note(job.name, has_learned=True)
+
+    async def lose_withdrawals(self) -> None:
+        """The only trusted node restarts without its table, and the author's node is online."""
+        await self.switch_off("a")
+        (self.swarm["a"].directory / "dataset_statuses").unlink()
+        await self.switch_on(self.names(online=False))
+        rows = await self.governor.prune(withdrawn=True, dry_run=True)
+        assert {row["name"] for row in rows} == self.learned, "the withdrawal is forgotten"
 
     async def check_unusable(self) -> None:
         """Weights that have learned the secret are not released again."""
@@ -276,6 +305,8 @@ async def run_story(path: Path, model: Path, seed: int, *, prunes_first: bool) -
         await story.switch_off(sleepers)
         await story.withdraw(dataset_id)
         await asyncio.sleep(CLEANUP_S)
+        if story.trusted == "a":
+            await story.lose_withdrawals()
         await story.check_text_is_gone(dataset_id)
 
         await story.release(rng.choice(["lm", "club"]))
@@ -317,3 +348,11 @@ async def test_mutant_that_leaves_closed_logs_behind(tmp_path: Path, model: Path
         pytest.raises(AssertionError, match="a disk has weights"),
     ):
         await run_story(tmp_path, model, 0, prunes_first=True)
+
+
+async def test_mutant_that_does_not_send_a_withdrawal_again(tmp_path: Path, model: Path) -> None:
+    with (
+        mock.patch.object(withdrawal_sender, "resend_lost", mock.AsyncMock()),
+        pytest.raises(AssertionError, match="the withdrawal is forgotten"),
+    ):
+        await run_story(tmp_path, model, 1, prunes_first=False)
