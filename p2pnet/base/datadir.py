@@ -36,6 +36,7 @@ tokens/        the cache of this user's tokenized training data
 replies/       the cache of what releases have answered in this user's comparisons
 tickets/       temporary permissions that networks' owners granted to this user
 withdrawals/   this user's signed withdrawals, for trusted nodes that lose them
+exclusions/    likewise a governor's bans and revoked invitations
 governor       the private key of a service's governor, mode 0600, if the user is one
 charter        the id of the default charter for commands; charter.ID in a community
 """

@@ -35,6 +35,7 @@ _OURS = re.compile(
     rf"|(chats|suggestions)/\.?{_ID}\.json(\.\d+)?"
     rf"|examples/\.?{_ID}\.jsonl(\.\d+)?"
     rf"|withdrawals/\.?{_ID}(\.new)?(\.[0-9a-f]{{16}})?"
+    rf"|exclusions/\.?{_ID}(\.\d+)?"
     rf"|prompts/\.?{_ID}(\.ran)?(\.\d+)?|pause|\.pause\.\d+"
     r"|guests/\.?link\.json(\.\d+)?"
     r"|licenses/\.?[0-9a-f]{16}\.txt(\.\d+)?"
@@ -50,7 +51,7 @@ _OURS = re.compile(
 _FOLDERS = (
     "tls", "blobs", "guards", "hosting", "datasets", "promised", "services", "tickets", "runs",
     "keeper", "gateway", "tokens", "downloads", "chats", "examples", "licenses", "replies",
-    "guests", "suggestions", "prompts", "withdrawals",
+    "guests", "suggestions", "prompts", "withdrawals", "exclusions",
 )  # fmt: skip
 _KEYS, _KEY_BYTES = ("identity", "owner", "governor", "authority"), 32
 _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from invited_machines import OWNER, ban, claim, invite
+from invited_machines import OWNER, ban, claim, invite, revoke
 from job_swarm import data
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
@@ -16,8 +16,9 @@ from p2pnet.client import datasets
 from p2pnet.community.membership import bans
 from p2pnet.community.membership.credits import credited_names
 from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.node.community.exclusions import REPEAT_EVERY_S, save_exclusion
 from p2pnet.node.community.seats_shell import EXCHANGE_EVERY_S
-from p2pnet.v1.invitations_pb2 import Ban, InvitationsRequest
+from p2pnet.v1.invitations_pb2 import Ban, Exclusion, InvitationsRequest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -36,6 +37,32 @@ async def test_uploads_and_name_end_until_the_ban_is_lifted(tmp_path: Path) -> N
         assert [(await ban(swarm, "v", lift=True))["changed"] for _ in range(2)] == [True, False]
         await datasets.register(session, keypair_of("v"), "facts", *data(), "")
         assert await credited_names(MemorySession(swarm), [peer]) == {peer: "v"}
+
+
+async def test_a_restored_backup_gets_bans_and_revocations_again(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "agvwx") as swarm:
+        swarm.found("a")
+        secret, node, file = await invite(swarm, 3), swarm["a"], tmp_path / "a" / "invitations"
+        await ban(swarm, "w")
+        backup = file.read_bytes()
+        await ban(swarm, "v")
+        await ban(swarm, "w", lift=True)
+        await revoke(swarm)
+        stranger = Exclusion(
+            community=swarm.community.community_id, ban=Ban(machine=swarm["x"].peer_id, version=1)
+        )
+        save_exclusion(tmp_path / "stranger", keypair_of("stranger"), stranger)
+
+        swarm.kill(node.peer_id)
+        await asyncio.sleep(REPEAT_EVERY_S)
+        file.write_bytes(backup)
+        swarm.restart(node.peer_id)
+        assert [node.seats.is_banned(swarm[name].peer_id) for name in "vw"] == [False, True]
+        for user in ("owner", "stranger"):
+            await swarm["g"].run(swarm["g"].seats.repeat_exclusions(tmp_path / user))
+        await asyncio.sleep(2 * REPEAT_EVERY_S)
+        assert [node.seats.is_banned(swarm[name].peer_id) for name in "vwx"] == [True, False, False]
+        assert await claim(swarm, secret, "w") == "REVOKED"
 
 
 async def test_absent_nodes_learn_of_a_ban_and_of_its_lifting(tmp_path: Path) -> None:

@@ -70,7 +70,13 @@ from p2pnet.records.validators import open_record
 from p2pnet.rounds.rounds import open_update
 from p2pnet.training import jobs
 from p2pnet.v1 import data_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_pb2, session_pb2
-from p2pnet.v1.invitations_pb2 import InvitationTerms
+from p2pnet.v1.invitations_pb2 import (
+    Ban,
+    Exclusion,
+    InvitationsRequest,
+    InvitationTerms,
+    SignedExclusions,
+)
 
 in_virtual_time = pytest.mark.runs_on("virtual asyncio")
 
@@ -551,6 +557,25 @@ async def test_a_withdrawal_deletes_no_later_dataset_and_none_in_another_communi
         new = await datasets.register(owner, OWNER, "facts", *data(), "")
         await send(here)
         assert await datasets.find(owner, "facts") == new
+
+
+@replays(keys.EXCLUSION)
+@in_virtual_time
+async def test_a_lifted_ban_stays_lifted_and_counts_in_no_other_community(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path, "ab") as swarm:
+        here = swarm.found("a").community_id
+
+        async def is_banned_after(community_id: str, **fields: Any) -> bool:
+            exclusion = Exclusion(community=community_id, ban=Ban(machine=B.peer_id, **fields))
+            signed = OWNER.sign(keys.EXCLUSION, exclusion.SerializeToString(deterministic=True))
+            request = InvitationsRequest(repeat=SignedExclusions(exclusions=[signed]))
+            assert not (await swarm.ask("a", request, by="stranger")).HasField("table")
+            return bool(swarm["a"].seats.is_banned(B.peer_id))
+
+        assert not await is_banned_after(OTHER_NETWORK, version=1)
+        assert await is_banned_after(here, version=1)
+        assert not await is_banned_after(here, version=2, lifted=True)
+        assert not await is_banned_after(here, version=1)
 
 
 # Completeness

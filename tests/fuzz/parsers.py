@@ -71,6 +71,7 @@ from p2pnet.net.nat import port_requests, tunnel
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.rpc.authentication import SessionTable, make_proof
 from p2pnet.net.varint import frame
+from p2pnet.node.community.exclusions import open_exclusion
 from p2pnet.orchestrator.training.journal import open_journal
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of, open_manifest
@@ -86,6 +87,7 @@ from p2pnet.v1 import (
     session_pb2,
     stored_pb2,
 )
+from p2pnet.v1.invitations_pb2 import Exclusion
 
 Read = Callable[[bytes], object]
 ReadAsync = Callable[[bytes], Awaitable[object]]
@@ -792,6 +794,7 @@ JOURNAL = orchestrator_pb2.StepJournal(
 ).SerializeToString()
 
 
+EXCLUSION = OWNER.sign(keys.EXCLUSION, Exclusion(revoked="cd" * 16).SerializeToString())
 WITHDRAWAL = sign_statement(OWNER, "ab" * 16, WALL_MS, [Removal("cd" * 16)])
 
 PARSERS = (
@@ -816,6 +819,10 @@ PARSERS = (
     Parser(
         "withdrawal", 2_000, lambda rng: mutated(rng, [written(WITHDRAWAL.signed)]),
         stateless(lambda data: open_statement(signed_of(data))), (MalformedError, ForgedError),
+    ),
+    Parser(
+        "exclusion", 1_000, lambda rng: mutated(rng, [written(EXCLUSION)]),
+        stateless(lambda data: open_exclusion(signed_of(data))), (MalformedError, ForgedError),
     ),
     Parser(
         "journal of steps", 2_000, lambda rng: mutated(rng, [JOURNAL]),

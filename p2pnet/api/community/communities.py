@@ -128,11 +128,15 @@ class CommunityMethods(GovernanceBase):
 
     async def revoke_invitation(self, name: str) -> dict[str, Any]:
         """Ends an invitation and its seats, as `p2pnet community revoke`; raises NotFoundError."""
-        return await with_timeout(invitations.revoke(self.session, self.owner(), name))
+        return await with_timeout(
+            invitations.revoke(self.session, self.owner(), self._data_dir, name)
+        )
 
     async def ban(self, machine: str, *, lift: bool = False) -> dict[str, Any]:
         """Bans a machine by its name or id, or lifts its ban, as `p2pnet community ban`."""
-        return await with_timeout(bans.ban(self.session, self.owner(), machine, lift))
+        return await with_timeout(
+            bans.ban(self.session, self.owner(), self._data_dir, machine, lift)
+        )
 
     async def bans(self) -> list[dict[str, Any]]:
         """Lists the banned machines for a governor, each as {"peer_id", "name"}."""

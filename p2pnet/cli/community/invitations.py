@@ -81,7 +81,7 @@ def revoke_invitation(invitation: str, common: CommonOptions) -> None:
     """
     from p2pnet.community.membership import invitations
 
-    row = ask_as_governor(common, invitations.revoke, invitation)
+    row = ask_as_governor(common, invitations.revoke, common.data_dir, invitation)
     if row["changed"]:
         seats = counted(len(row["machines"]), "occupied seat")
         common.print(row, f"Revoked the invitation {row['name']}, with {seats}.")
@@ -107,7 +107,7 @@ def ban(machine: str | None, lift: bool, common: CommonOptions) -> None:
     from p2pnet.community.membership import bans
 
     if machine is not None:
-        row = ask_as_governor(common, bans.ban, machine, lift)
+        row = ask_as_governor(common, bans.ban, common.data_dir, machine, lift)
         common.print(row, _ban_lines(row))
     elif lift:
         raise click.UsageError("--lift needs a machine: `p2pnet community ban` lists them")

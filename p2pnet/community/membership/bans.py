@@ -5,7 +5,9 @@ Results are what `p2pnet community ban --json` prints.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -19,11 +21,12 @@ from p2pnet.community.membership.seat_table import (
     tell_trusted,
 )
 from p2pnet.errors import UsageError
+from p2pnet.node.community.exclusions import save_exclusion
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import NamedKey, resolve, user_of
 from p2pnet.records.seats import Seats
 from p2pnet.v1.gossip_pb2 import MemberRecord
-from p2pnet.v1.invitations_pb2 import Ban, ClaimSeatReply, InvitationsRequest
+from p2pnet.v1.invitations_pb2 import Ban, ClaimSeatReply, Exclusion, InvitationsRequest
 
 
 async def list_all(session: Session, governor: KeyPair) -> list[dict[str, Any]]:
@@ -35,7 +38,7 @@ async def list_all(session: Session, governor: KeyPair) -> list[dict[str, Any]]:
 
 
 async def ban(
-    session: Session, governor: KeyPair, machine: str, lift: bool = False
+    session: Session, governor: KeyPair, data_dir: Path, machine: str, lift: bool = False
 ) -> dict[str, Any]:
     """Bans a machine, given by its name or a part of its id, or lifts its ban.
 
@@ -57,8 +60,11 @@ async def ban(
     last = seats.bans.get(peer, Ban(lifted=True))
     if changed := last.lifted != lift:
         version = max(wall_ms(), last.version + 1)
-        decision = Ban(machine=peer, version=version, lifted=lift, name=found.name)
-        await tell_trusted(session, community, InvitationsRequest(ban=decision))
+        last = Ban(machine=peer, version=version, lifted=lift, name=found.name)
+        await tell_trusted(session, community, InvitationsRequest(ban=last))
+    if last.machine:
+        exclusion = Exclusion(community=community.community_id, ban=last)
+        await asyncio.to_thread(save_exclusion, data_dir, governor, exclusion)
     return {
         "peer_id": peer,
         "name": found.name,

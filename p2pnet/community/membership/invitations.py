@@ -5,9 +5,11 @@ Results are what the commands print with `--json`. Needs no numpy, so it works i
 
 from __future__ import annotations
 
+import asyncio
 import math
 import secrets
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -28,11 +30,12 @@ from p2pnet.community.membership.seat_table import (
     tell_trusted,
 )
 from p2pnet.errors import MalformedError, NotFoundError, UsageError, reraised
+from p2pnet.node.community.exclusions import save_exclusion
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.invitations import SEATS_MAX, invitation_in, invitation_key, sign_invitation
 from p2pnet.records.seats import Entry, Seats
-from p2pnet.v1.invitations_pb2 import ClaimSeatReply, InvitationsRequest, InvitationTerms
+from p2pnet.v1.invitations_pb2 import ClaimSeatReply, Exclusion, InvitationsRequest, InvitationTerms
 from p2pnet.v1.orchestrator_pb2 import StandingsRequest
 
 CLASS_SEATS = 100  # of an invitation whose size nobody has chosen
@@ -161,7 +164,7 @@ async def list_all(session: Session, governor: KeyPair) -> list[dict[str, Any]]:
     return sorted(rows, key=lambda row: (row["name"], row["expires_at_ms"]))
 
 
-async def revoke(session: Session, governor: KeyPair, name: str) -> dict[str, Any]:
+async def revoke(session: Session, governor: KeyPair, data_dir: Path, name: str) -> dict[str, Any]:
     """Revokes an invitation by name or id. Returns what `p2pnet community revoke --json` prints.
 
     Raises:
@@ -171,6 +174,8 @@ async def revoke(session: Session, governor: KeyPair, name: str) -> dict[str, An
     entry = _find((await ask_trusted(session, community, InvitationsRequest())).seats, name)
     invitation = entry.invitation
     await tell_trusted(session, community, InvitationsRequest(revoke=invitation.invitation_id))
+    exclusion = Exclusion(community=community.community_id, revoked=invitation.invitation_id)
+    await asyncio.to_thread(save_exclusion, data_dir, governor, exclusion)
     return {
         "id": invitation.invitation_id,
         "name": invitation.name,

@@ -107,6 +107,7 @@ class CommunityShell:
 
         node = self._node
         node.bridge.thread.start_soon(node.seats.start)
+        node.bridge.thread.start_soon(node.seats.repeat_exclusions, node.directory)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._privacy.run)
             await SeatClaimer(node, self._listener.seat_changed).run()

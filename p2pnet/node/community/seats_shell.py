@@ -17,11 +17,12 @@ from pathlib import Path
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.driver import TaskSet
-from p2pnet.base.keys import sha256, short
+from p2pnet.base.keys import peer_id_of, sha256, short
 from p2pnet.base.tasks import Calls, ask_each, cancel_all, wait_until_set
 from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, NewerError, P2PNetError, RefusedError, RemoteError
 from p2pnet.net.rpc.methods import Caller, Method, served
+from p2pnet.node.community.exclusions import open_exclusion, repeat_exclusions
 from p2pnet.records.invitations import Invitation, open_invitation, open_proof, seat_group
 from p2pnet.records.policy import Policy
 from p2pnet.records.seats import ALL_SEATS_MAX, Seats, is_majority
@@ -29,6 +30,7 @@ from p2pnet.v1.common_pb2 import (
     REFUSAL_CODE_BAD_REQUEST,
     REFUSAL_CODE_BUSY,
     REFUSAL_CODE_NOT_GRANTED,
+    Signed,
 )
 from p2pnet.v1.invitations_pb2 import (
     Ban,
@@ -108,6 +110,10 @@ class ReplicatedSeats:
     async def start(self) -> None:
         """Starts to exchange the table in the background."""
         self._tasks.spawn(self._run())
+
+    async def repeat_exclusions(self, data_dir: Path) -> None:
+        """Starts to repeat the bans and revocations that this data dir's user has decided."""
+        self._tasks.spawn(repeat_exclusions(data_dir, self._peers, self._policy))
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -217,6 +223,10 @@ class ReplicatedSeats:
             case "ban":
                 _require(callers, policy.governors, "only a governor can ban a machine")
                 self.table.decide(request.ban)
+            case "repeat":
+                self._repeat(request.repeat.exclusions)
+                await self._save()
+                return InvitationsReply()
             case "copy_from":
                 _require(callers, policy.governors, "only a governor can move the invitations")
                 await self._copy_from(request.copy_from)
@@ -270,6 +280,18 @@ class ReplicatedSeats:
                 "this trusted node does not know the invitation", code=REFUSAL_CODE_BAD_REQUEST
             )
         self.table.revoke(invitation_id)
+
+    def _repeat(self, exclusions: Sequence[Signed]) -> None:
+        policy = self._policy()
+        for signed in exclusions:
+            signer = peer_id_of(signed.public_key)
+            _require([signer], policy.governors, "only a governor's bans and revocations count")
+            if (exclusion := open_exclusion(signed)).community != policy.community_id:
+                raise RefusedError("it is for another community", code=REFUSAL_CODE_BAD_REQUEST)
+            if exclusion.HasField("ban"):
+                self.table.decide(exclusion.ban)
+            elif exclusion.revoked in self.table.entries:
+                self.table.revoke(exclusion.revoked)
 
     # Replication
 

@@ -34,6 +34,7 @@ OURS = [
     *(f"replies/{DIGEST}", f"replies/.{DIGEST}.123"),
     *("left_community", "standings", ".standings.123", f"charter.{ID}"),
     *("swarm", "pause", f"prompts/{ID}", f"withdrawals/{ID}", f"withdrawals/{ID}.new"),
+    f"exclusions/{ID}",
 ]
 OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next node removes them
 THEIRS = ["thesis.txt", "datasets/photos.zip", "blobs/README", "keeper/of/bees", "events.json"]

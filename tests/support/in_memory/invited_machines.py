@@ -26,11 +26,13 @@ async def invite(swarm: MemorySwarm, machines: int, name: str = "lab", valid_s: 
 
 
 async def revoke(swarm: MemorySwarm, name: str = "lab") -> bool:
-    return (await invitations.revoke(MemorySession(swarm, "owner"), OWNER, name))["changed"]
+    session = MemorySession(swarm, "owner")
+    return (await invitations.revoke(session, OWNER, swarm.directory / "owner", name))["changed"]
 
 
 async def ban(swarm: MemorySwarm, machine: str, *, lift: bool = False) -> dict[str, Any]:
-    return await bans.ban(MemorySession(swarm, "owner"), OWNER, machine, lift)
+    session = MemorySession(swarm, "owner")
+    return await bans.ban(session, OWNER, swarm.directory / "owner", machine, lift)
 
 
 async def claim(swarm: MemorySwarm, secret: str, machine: str, at: str = "") -> str:
