@@ -96,7 +96,7 @@ def issue(
         host = _find_host(client, peer_id)
         if client and governed:
             revoked = client.run(signed_lists.revoked_by(client.session, governed.governors))
-            if host.peer_id in revoked:
+            if host.peer_id in revoked | governed.revoked_by_former:
                 raise UsageError(f"a governor has revoked {host} for good: it needs a new key")
     certain = [] if host.names else [host.peer_id]  # given in full
     role = [(host, "a host that sees prompts" if governed else "a host with a credential")]
@@ -168,7 +168,8 @@ def list_(authority: str | None, file: Path | None, common: CommonOptions) -> No
             known = {name}
         else:
             name, known = community.name, set(community.governors)
-        gone = sorted(client.run(signed_lists.revoked_by(client.session, sorted(known))))
+        revoked = client.run(signed_lists.revoked_by(client.session, sorted(known)))
+        gone = sorted(revoked | community.revoked_by_former if community else revoked)
         members = [row["peer_id"] for row in client.members() if known & set(row["authorities"])]
     rows = [{"peer_id": peer, "state": "revoked"} for peer in gone]
     rows += [{"peer_id": peer, "state": "registered"} for peer in members if peer not in gone]

@@ -45,6 +45,7 @@ LAPSE_MS = 14 * 86400 * 1000
 CHARTER_VERSION_MAX = 2**53  # milliseconds
 CHECKS = ("all", "auto")
 VERIFIERS_MAX = 3
+REVOKED_HOSTS_MAX = 64
 MEMBER_DATA_BYTES = 64 << 20
 MIX_TERMS = frozenset({"datasets", "weights"})  # keys of `shown`
 _COMMUNITY_TERMS = ("check", "verifiers", "sample_registered", "member_data_bytes")
@@ -155,6 +156,9 @@ def _check_community(community: Community, governors: Iterable[bytes]) -> None:
         raise MalformedError(f"a community has 1 to {TRUSTED_MAX} trusted nodes, sorted, each once")
     for peer_id in trusted:
         keys.public_key_of(peer_id)
+    revoked = list(community.revoked)
+    if len(revoked) > REVOKED_HOSTS_MAX or any(len(key) != _KEY_BYTES for key in revoked):
+        raise MalformedError(f"a charter revokes up to {REVOKED_HOSTS_MAX} hosts, by their keys")
     if community.check not in CHECKS:
         raise MalformedError(f"a community's `check` is {' or '.join(CHECKS)}")
     if not 1 <= community.verifiers <= VERIFIERS_MAX:
@@ -205,6 +209,7 @@ class Changes:
         new_generation: ends a community's networks, as a change of its trusted nodes does.
         private: makes a community admit only invited machines, for good.
         sample_registered: whether only a sample of registered machines' updates is verified.
+        revoked: the peer ids of the hosts that the governors in `remove` have revoked.
     """
 
     add: tuple[bytes, ...] = ()
@@ -227,6 +232,7 @@ class Changes:
     new_generation: bool = False
     private: bool = False
     sample_registered: bool | None = None
+    revoked: tuple[str, ...] = ()
 
 
 NO_CHANGES = Changes()
@@ -291,6 +297,8 @@ def apply(manifest: ServiceManifest, changes: Changes) -> None:
     _apply_to_community(charter, changes)
     if charter.HasField("community"):
         _rename(charter.community, manifest.governors, changes.names or {})
+        revoked = charter.community.revoked
+        _replace(revoked, {*revoked, *map(keys.public_key_of, changes.revoked)})
 
 
 def _apply_to_community(charter: Charter, changes: Changes) -> None:

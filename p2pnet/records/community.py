@@ -112,6 +112,11 @@ class Community:
         return keys.peer_id_of(proposer) if proposer in self._decided.before.keys else ""
 
     @property
+    def revoked_by_former(self) -> frozenset[str]:
+        """The hosts that former governors have revoked. The charter lists them for good."""
+        return frozenset(map(keys.peer_id_of, self.terms.revoked))
+
+    @property
     def names(self) -> Mapping[str, str]:
         """The names of the trusted nodes and governors, by peer id."""
         return self.terms.names
@@ -183,7 +188,9 @@ class Community:
         if peer_id in self.trusted:
             return True
         vouching = authorities_of(credentials, peer_id, now_ms)
-        return peer_id not in self.revoked and any(key in self.governors for key in vouching)
+        if peer_id in self.revoked or not any(key in self.governors for key in vouching):
+            return False
+        return peer_id not in self.revoked_by_former
 
     def allows_external_servers(self) -> bool:
         """No governor can vouch for such a server, since it has no peer id in this swarm."""

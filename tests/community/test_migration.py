@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from charter_club import STEP
+from charter_club import STEP, User
 from community_club import Club, founded
 from job_swarm import FedSwarm, data, ended, submitted
 from memory_wire import keypair_of
@@ -16,12 +16,14 @@ from round_jobs import BATCH, EPOCHS, ROUNDS
 from round_jobs import data as round_data
 from small_network import SMALL
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.client.signed_lists import revoke, revoked_by
 from p2pnet.community.charters import charters
-from p2pnet.community.migration import migration
+from p2pnet.community.migration import handover, migration
 from p2pnet.community.releases import releases
 from p2pnet.demo.faults import Faults
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UnreachableError, UsageError
+from p2pnet.records import credentials
 from p2pnet.records.charter import Changes
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.member_keys import UnconfirmedError, fingerprint
@@ -212,30 +214,43 @@ async def with_two_governors(swarm: FedSwarm) -> Club:
     return club
 
 
+@pytest.mark.parametrize("is_founder_asked", [True, False])
 async def test_a_removed_governors_revocations_stay_in_force(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, is_founder_asked: bool
 ) -> None:
+    async with FedSwarm(tmp_path, "axyz") as swarm:
+        club = await with_two_governors(swarm)
+        bob, heir = club.bob.owner().peer_id, User(swarm, "heir", club.bob.session.lists)
+        if is_founder_asked:
+            await club.founder.propose(remove_governors=bob)
+        else:
+            await club.bob.propose(remove_governors=bob, add_governors=heir.owner().peer_id)
+            await heir.sign()
+        assert bob not in swarm.community.governors
+        await club.founder.propose(verifiers=2)
+        for name in "xyz":
+            host, now_ms = swarm[name].peer_id, wall_ms()
+            credential = credentials.issue(club.founder.owner(), host, now_ms, 10**6)
+            shown = [credential.SerializeToString()]
+            assert swarm.community.may_compute(host, shown, now_ms) == (name == "z")
+        assert "lapse" not in caplog.text
+
+
+async def test_a_signer_takes_over_the_revocations_for_which_the_charter_has_no_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handover, "REVOKED_HOSTS_MAX", 0)
     async with FedSwarm(tmp_path, "axyz") as swarm:
         club = await with_two_governors(swarm)
         await club.founder.propose(remove_governors=club.bob.owner().peer_id)
         remaining = [club.founder.owner().peer_id]
         assert await revoked_by(club.founder.session, remaining) == {*club.ids("xy")}
-        assert f"governor's revocation of {swarm['x'].peer_id}\n" in caplog.text
-        assert "lapse" not in caplog.text
-
-
-async def test_a_resigning_governor_is_told_which_revocations_lapse(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with FedSwarm(tmp_path, "axyz") as swarm:
-        club = await with_two_governors(swarm)
-        await club.bob.propose(remove_governors=club.bob.owner().peer_id)
-        assert f"another governor's credential: {swarm['x'].peer_id}. To" in caplog.text
 
 
 async def test_too_many_revocations_do_not_keep_a_governor_in_office(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(handover, "REVOKED_HOSTS_MAX", 0)
     async with FedSwarm(tmp_path, "axyz") as swarm:
         club = await with_two_governors(swarm)
         others = [keypair_of(f"host {number}").peer_id for number in range(OWNERS_MAX - 1)]

@@ -22,7 +22,11 @@ from p2pnet.community.charters import charter_actions, open_proposals
 from p2pnet.community.charters.added_keys import check_fingerprints
 from p2pnet.community.charters.charter_actions import SHORT, Governed, Stage
 from p2pnet.community.membership.present_members import seat_present_members
-from p2pnet.community.migration.handover import keep_revocations, warn_before_handover
+from p2pnet.community.migration.handover import (
+    keep_revocations,
+    warn_before_handover,
+    with_revocations,
+)
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.log.community_credits import COUNTS
 from p2pnet.records import charter as charters
@@ -324,6 +328,8 @@ async def propose(
         changes = replace(changes, datasets=tuple(weights), weights=weights)
     if corrected and not state.is_changed_by(changes):
         return await _object(session, governor, state, corrected, why or CORRECTED)
+    if state.community is not None:
+        changes = await with_revocations(session, state.community, changes)
     signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
     if corrected:  # first, so that no failure leaves both open
         await _object(session, governor, state, corrected, CORRECTED)

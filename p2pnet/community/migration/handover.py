@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import product
 
 from p2pnet.base.clock import wall_ms
@@ -18,6 +19,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import revoke, revoked_by
 from p2pnet.community.membership.seat_table import ask_trusted, tell_trusted
 from p2pnet.errors import RemoteError, UsageError
+from p2pnet.records.charter import REVOKED_HOSTS_MAX, Changes
 from p2pnet.records.community import Community
 from p2pnet.records.community_history import CommunityHistory
 from p2pnet.records.seats import Seats
@@ -51,10 +53,26 @@ async def warn_before_handover(
         logger.warning("the removed governor's invitation %s %s", entry.invitation.name, fate)
 
 
+async def with_revocations(session: Session, community: Community, changes: Changes) -> Changes:
+    """Adds the revocations of the governors whom a change removes, as far as the charter has room.
+
+    It never fails, since nothing must keep a stolen key in office.
+    """
+    removed = [key for key in map(peer_id_of, changes.remove) if key in community.governors]
+    if not removed:
+        return changes
+    try:
+        hosts = await revoked_by(session, removed) - community.revoked_by_former
+    except RemoteError:  # `keep_revocations` tries again, and warns
+        return changes
+    room = REVOKED_HOSTS_MAX - len(community.revoked_by_former)
+    return replace(changes, revoked=tuple(sorted(hosts)[:room]))
+
+
 async def keep_revocations(
     session: Session, signer: KeyPair, before: Community, after: Community
 ) -> None:
-    """Adds the hosts that only removed governors have revoked to the signer's own list.
+    """Adds removed governors' revocations that the proposal lacks to the signer's own list.
 
     Otherwise a remaining governor's credential would let them see prompts again. A failure is only
     logged, since it must not keep a stolen key in office.
@@ -68,7 +86,7 @@ async def keep_revocations(
     except RemoteError as error:
         logger.warning("a removed governor's revocations lapse, and cannot be read now: %s", error)
         return
-    if not hosts:
+    if not (hosts := hosts - after.revoked_by_former):
         return
     shown = ", ".join(sorted(hosts))
     if signer.peer_id in staying:
