@@ -127,7 +127,7 @@ export const FORMS = {
   "compare-proposal": comparing,
   release: (subject, {release}) => typeof release == "number" ? {
     title: `Release ${subject}`,
-    about: "All members then use this version. You can roll back at any time.",
+    about: "All members then use this version. You can roll back to any release that has not learned withdrawn data.",
     fields: [note],
     button: "Release",
     doing: `Releasing ${subject}`,
