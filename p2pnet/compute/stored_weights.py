@@ -16,7 +16,7 @@ from p2pnet.compute.state import BUFFER, PARAM, digest_header, view_state
 from p2pnet.hops.tensors import Array, raw_bytes
 from p2pnet.platforms.system import release_pages
 
-FLOAT32 = "float32"
+FLOAT32_KIND = "float32"
 _BLOCK_VALUES = 1 << 18
 
 
@@ -28,12 +28,12 @@ class StoredWeight:
 
     @property
     def kind(self) -> str:
-        """Its format in `compute.quantization`, or FLOAT32."""
-        return next((kind for kind in KINDS if kind in self.parts), FLOAT32)
+        """Its format in `compute.quantization`, or FLOAT32_KIND."""
+        return next((kind for kind in KINDS if kind in self.parts), FLOAT32_KIND)
 
     @property
     def shape(self) -> tuple[int, ...]:
-        if self.kind == FLOAT32:
+        if self.kind == FLOAT32_KIND:
             return tuple(self.parts[""].shape)
         rows, columns = self.parts[self.kind].shape
         return rows, 2 * columns if self.kind == INT4 else columns
@@ -48,7 +48,9 @@ class StoredWeight:
 
     def values(self, rows: slice) -> Array:
         """Some rows, dequantized."""
-        return self.parts[""][rows] if self.kind == FLOAT32 else dequantize(self.parts_of(rows))
+        return (
+            self.parts[""][rows] if self.kind == FLOAT32_KIND else dequantize(self.parts_of(rows))
+        )
 
 
 def stored_weights(vnode: str, tensors: Mapping[str, Array]) -> dict[str, StoredWeight]:
@@ -64,7 +66,7 @@ def stored_weights(vnode: str, tensors: Mapping[str, Array]) -> dict[str, Stored
 def hashed_pieces(name: str, weight: StoredWeight) -> Iterator[bytes]:
     """What a weight adds to a `model_digest`, a few rows at a time."""
     plain = weight.parts.get("")
-    yield digest_header(name, FLOAT32 if plain is None else plain.dtype.name, weight.shape)
+    yield digest_header(name, FLOAT32_KIND if plain is None else plain.dtype.name, weight.shape)
     if plain is not None and not plain.ndim:
         yield raw_bytes(plain)
     else:

@@ -36,7 +36,7 @@ from p2pnet.graph.settings import (
     usual_warmup,
 )
 from p2pnet.graph.target_modules import (
-    NAMES_SHOWN,
+    MODULES_SHOWN,
     ModulePaths,
     adaptable_modules,
     select,
@@ -148,7 +148,7 @@ def has_experts(graph: CompiledGraph) -> bool:
 
 def adapted_modules_text(name: str, modules: Sequence[str], *, is_mixture: bool) -> str:
     """Says what `adapted_modules` and `has_experts` have found."""
-    text = f"{name} adapts {listed(modules, NAMES_SHOWN)}"
+    text = f"{name} adapts {listed(modules, MODULES_SHOWN)}"
     return f"{text}; the routed experts and their routers are not adapted" if is_mixture else text
 
 

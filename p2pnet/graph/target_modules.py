@@ -15,7 +15,7 @@ from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import CompiledGraph
 
 ALL_LINEAR = "all-linear"  # PEFT's name for every module that can be adapted
-NAMES_SHOWN = 24
+MODULES_SHOWN = 24
 
 # The path of a weight's module in the model's checkpoint, by VNODE.NAME. The layers of a fused
 # module have the same path. A weight that is missing here is named as in the graph.
@@ -51,7 +51,7 @@ def select(names: Sequence[str], modules: Sequence[str], model: str) -> set[str]
     for name in names or [ALL_LINEAR]:
         found = set(modules) if name == ALL_LINEAR else matching(name, modules)
         if not found:
-            choices = listed(shortest_names(modules, modules), NAMES_SHOWN)
+            choices = listed(shortest_names(modules, modules), MODULES_SHOWN)
             raise SpecError(
                 f"{model} has no module {name[:80]!r} that can be adapted (embeddings, routers, "
                 f"experts and the head cannot): choose target_modules from {choices}"

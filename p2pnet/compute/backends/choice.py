@@ -24,7 +24,7 @@ from p2pnet.graph.gpu_memory import Checkpointing
 logger = logging.getLogger(__name__)
 
 # Of a gradient from float32's. Honest ones have about 0.5 %, and verification tolerates 5 %.
-DISTANCE_MAX = 0.015
+GRADIENT_ERROR_MAX = 0.015
 # A trained model magnifies any rounding on a few random sequences. A faulty path fails on all.
 _TRIES = 3
 _FLOAT16_CAPABILITY_MIN = (7, 0)  # NVIDIA's earlier cards compute float16 slower than float32
@@ -52,7 +52,7 @@ def choose_backend(model: Model) -> PackBackend:
             if is_out_of_memory(error):
                 raise
             distance, why = math.inf, str(error).strip().partition("\n")[0] or type(error).__name__
-        if distance <= DISTANCE_MAX:
+        if distance <= GRADIENT_ERROR_MAX:
             logger.info(
                 "%s trains on %s in %s; %s", model.graph.name, model.device, backend.name, why
             )
@@ -86,7 +86,7 @@ def _least_distance(model: Model, backend: PackBackend) -> float:
         distance = float((_gradient(model, backend, pack) - wanted).norm() / wanted.norm())
         if not math.isfinite(distance):
             return math.inf
-        if (least := min(least, distance)) <= DISTANCE_MAX:
+        if (least := min(least, distance)) <= GRADIENT_ERROR_MAX:
             break
     return least
 

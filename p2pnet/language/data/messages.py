@@ -23,13 +23,13 @@ Message = Mapping[str, Any]
 _Model = TypeVar("_Model", bound="BaseModel")
 
 NOT_TEXT = Remark(SKIPPED, "the model reads only text, not images, audio or other content")
-CALL = "function_call"  # ShareGPT's role for a message whose text is a tool call
-ROLES = {
+CALL_ROLE = "function_call"  # ShareGPT's role for a message whose text is a tool call
+ROLE_NAMES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human"), "user"),
     **dict.fromkeys(("assistant", "gpt", "model", "bot", "chatgpt", "ai"), "assistant"),
     **dict.fromkeys(("tool", "function", "observation", "ipython", "function_response"), "tool"),
-    **dict.fromkeys((CALL, "tool_call"), CALL),
+    **dict.fromkeys((CALL_ROLE, "tool_call"), CALL_ROLE),
 }
 _UNKNOWN_ROLE = Remark(SKIPPED, "a role is none of system, user, assistant and tool")
 _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
@@ -86,8 +86,8 @@ def messages_in(key: str, value: Any, *, is_reply: bool) -> Any:
     first = found[0] if isinstance(found, list) and found else None
     if not isinstance(first, dict) or not first.keys() & {"content", "value", "tool_calls"}:
         return value
-    role = ROLES.get(str(first.get("role") or first.get("from")).lower())
-    return found if role and (not is_reply or role in ("assistant", CALL)) else value
+    role = ROLE_NAMES.get(str(first.get("role") or first.get("from")).lower())
+    return found if role and (not is_reply or role in ("assistant", CALL_ROLE)) else value
 
 
 def role_of(given: Any) -> str:
@@ -95,8 +95,8 @@ def role_of(given: Any) -> str:
     message = decoded(given)
     items = message.items() if isinstance(message, dict) else ()
     fields = {key.lower(): value for key, value in items}
-    role = ROLES.get(str(fields.get("role") or fields.get("from")).strip().lower(), "")
-    return "assistant" if role == CALL else role
+    role = ROLE_NAMES.get(str(fields.get("role") or fields.get("from")).strip().lower(), "")
+    return "assistant" if role == CALL_ROLE else role
 
 
 def read_tools(given: Any) -> list[Message]:
@@ -151,16 +151,16 @@ def _translated(given: Any) -> tuple[dict[str, Any], bool]:
     items = given.items() if isinstance(given, dict) else ()
     fields = {key.lower(): value for key, value in items if not is_null(value)}
     name = fields.get("role") or fields.get("from")
-    calls = decoded(fields.get("tool_calls") or fields.get(CALL)) or []
+    calls = decoded(fields.get("tool_calls") or fields.get(CALL_ROLE)) or []
     keys = {key.lower() for key, _ in items}
     if not isinstance(name, str) or not (calls or keys & {"content", "value"} or len(keys) == 1):
         raise UsageError(f"a message needs role and content, not {repr(given)[:60]}")
-    if (role := ROLES.get(name.strip().lower())) is None:
+    if (role := ROLE_NAMES.get(name.strip().lower())) is None:
         raise SkippedError(_UNKNOWN_ROLE)
     if any(fields.get(key) for key in ("images", "audio")):
         raise SkippedError(NOT_TEXT)
     content = fields.get("content", fields.get("value", fields.get("refusal", "")))
-    if role == CALL:
+    if role == CALL_ROLE:
         role, calls, content = "assistant", decoded(content), ""
     elif role == "tool" and not isinstance(content, str) and not is_parts(content):
         content = json.dumps(content, ensure_ascii=False)

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from p2pnet.language.data.messages import (
-    CALL,
+    CALL_ROLE,
     FLAGS,
     REASONING,
-    ROLES,
+    ROLE_NAMES,
     decoded,
     flag_of,
     is_null,
@@ -23,7 +23,7 @@ from p2pnet.language.data.messages import (
 
 _Filter = Callable[[dict[str, Any], list[str]], dict[str, Any]]
 _CONTENT = ("content", "value", "refusal")
-_CALLS = ("tool_calls", CALL)
+_CALLS = ("tool_calls", CALL_ROLE)
 
 
 def without_unread_keys(message: Any, removed: list[str]) -> Any:
@@ -46,9 +46,9 @@ def _filtered(given: Any, apply: _Filter, removed: list[str]) -> Any:
 def _message(message: dict[str, Any], removed: list[str]) -> dict[str, Any]:
     fields = {key.lower(): value for key, value in message.items() if not is_null(value)}
     role_key = _first_filled(fields, ("role", "from"))
-    role = ROLES[fields[role_key].strip().lower()]
+    role = ROLE_NAMES[fields[role_key].strip().lower()]
     content_key = next((key for key in _CONTENT if key in fields), "")
-    calls_key = content_key if role == CALL else _first_filled(fields, _CALLS)
+    calls_key = content_key if role == CALL_ROLE else _first_filled(fields, _CALLS)
     read = {role_key, content_key, calls_key, _first_filled(fields, REASONING)}
     read |= {"name", "tool_call_id"}
     read |= {key for key in FLAGS if flag_of(fields.get(key)) is not None}

@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pnet.base.safetensors_header import encode_header, parse_header
 from p2pnet.compute.quantization import BFLOAT16
-from p2pnet.compute.stored_weights import FLOAT32
+from p2pnet.compute.stored_weights import FLOAT32_KIND
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -29,7 +29,7 @@ from p2pnet.language.text.tokenizer import PretrainedTokenizer
 
 SHARD_BYTES_MAX = 4 << 30
 INDEX = "model.safetensors.index.json"
-_DTYPES = {FLOAT32: ("F32", "<f4"), BFLOAT16: ("BF16", "<u2")}  # in safetensors and numpy
+_DTYPES = {FLOAT32_KIND: ("F32", "<f4"), BFLOAT16: ("BF16", "<u2")}  # in safetensors and numpy
 
 
 class DirectoryWriter:
@@ -46,7 +46,7 @@ class DirectoryWriter:
         files: Mapping[str, str],
         weights: str = "",
     ) -> None:
-        self._kind = weights or FLOAT32
+        self._kind = weights or FLOAT32_KIND
         if self._kind not in _DTYPES:
             raise UsageError(
                 f"a directory has weights in float32 or bfloat16: for {weights}, write a .gguf file"
@@ -91,7 +91,7 @@ class DirectoryWriter:
         """No file stays open."""
 
     def mapped(self, path: Path) -> dict[str, Array]:
-        if self._kind != FLOAT32:
+        if self._kind != FLOAT32_KIND:
             return {}
         names = {name for name, _ in self._places.values()}
         files = {name: np.asarray(np.memmap(path / name, np.uint8, "c")) for name in names}
@@ -104,7 +104,7 @@ class DirectoryWriter:
         return found
 
     def _encoded(self, weight: MergedWeight, rows: slice) -> Array:
-        if self._kind == FLOAT32:
+        if self._kind == FLOAT32_KIND:
             return weight.values(rows)
         return weight.quantized(BFLOAT16, rows)[BFLOAT16]
 

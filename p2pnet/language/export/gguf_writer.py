@@ -12,7 +12,7 @@ import numpy as np
 from gguf import GGMLQuantizationType as Type
 
 from p2pnet.compute.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES, split
-from p2pnet.compute.stored_weights import FLOAT32
+from p2pnet.compute.stored_weights import FLOAT32_KIND
 from p2pnet.graph.catalogue.components import ADAPTER
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.frozen_graphs import merged_format, merged_in_int8
@@ -28,9 +28,9 @@ from p2pnet.language.models.config_json import CONFIG, parse_object
 from p2pnet.language.models.families import design
 
 # Q4_1 is our int4 in another byte order, so such weights are not requantized.
-TYPES = {FLOAT32: Type.F32, BFLOAT16: Type.BF16, INT8: Type.Q8_0, INT4: Type.Q4_1}
+TYPES = {FLOAT32_KIND: Type.F32, BFLOAT16: Type.BF16, INT8: Type.Q8_0, INT4: Type.Q4_1}
 FILE_TYPES = {
-    FLOAT32: gguf.LlamaFileType.ALL_F32,
+    FLOAT32_KIND: gguf.LlamaFileType.ALL_F32,
     BFLOAT16: gguf.LlamaFileType.MOSTLY_BF16,
     INT8: gguf.LlamaFileType.MOSTLY_Q8_0,
     INT4: gguf.LlamaFileType.MOSTLY_Q4_1,
@@ -117,7 +117,7 @@ class GgufWriter:
     def _type_of(self, tensor: Tensor, wider: Collection[str]) -> Type:
         """As in a network of this format; bfloat16 where rows do not divide into blocks."""
         kinds = set(map(self._format_of, tensor.params))
-        if FLOAT32 in kinds or tensor.name.endswith("gate_inp_shexp.weight"):
+        if FLOAT32_KIND in kinds or tensor.name.endswith("gate_inp_shexp.weight"):
             return Type.F32
         widths = [param.shape[1] for param in tensor.params]
         if tensor.name.endswith("ssm_out.weight"):  # its columns are permuted by head

@@ -21,7 +21,7 @@ import numpy as np
 from p2pnet.base.keys import parse_message
 from p2pnet.compute.quantization import BFLOAT16, INT4, INT8, can_quantize, quantize
 from p2pnet.compute.state import BUFFER, PARAM, encode_state, view_state
-from p2pnet.compute.stored_weights import FLOAT32, StoredWeight, stored_weights
+from p2pnet.compute.stored_weights import FLOAT32_KIND, StoredWeight, stored_weights
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.adapters import adapters_of, updated_matrices
 from p2pnet.graph.catalogue.components import find_component
@@ -92,7 +92,7 @@ class MergedWeight:
         if self.update is None and kind == self.base.kind:
             return dict(self.base.parts)
         blocks = [
-            {"": self.values(rows)} if kind == FLOAT32 else self.quantized(kind, rows)
+            {"": self.values(rows)} if kind == FLOAT32_KIND else self.quantized(kind, rows)
             for rows in self.base.blocks()
         ]
         return {suffix: np.concatenate([each[suffix] for each in blocks]) for suffix in blocks[0]}
@@ -130,7 +130,7 @@ def merged_state(
         weight = merged[f"{vnode}.{name}"]
         kind = merged_format_of(graph, vnode, name, weights)
         if not weights and not graph.is_frozen(vnode):
-            kind = FLOAT32  # rounding would lose some of what training has changed
+            kind = FLOAT32_KIND  # rounding would lose some of what training has changed
         elif (kind, graph.weights, weight.base.kind) == (
             INT4,
             INT4,
@@ -187,4 +187,4 @@ def format_of(node: Node, name: str, weights: str, in_int8: Collection[str]) -> 
     if name in in_int8:
         return INT8
     kind = packed_as(find_component(node.id, node.type), weights, node.type)
-    return kind if can_quantize(node.param_shapes[name], kind) else FLOAT32
+    return kind if can_quantize(node.param_shapes[name], kind) else FLOAT32_KIND

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 MEET = "/p2pnet/meet/1"
-PLAIN = b"\0"  # the first byte of these connections
+PLAIN_PREFIX = b"\0"  # the first byte of these connections
 CALLED_BACK, PUNCHED = "called back", "punched"
 MEET_S = 5.0
 PUNCH_EVERY_S = (
@@ -83,7 +83,7 @@ class HolePuncher:
         self._served: Counter[str] = Counter()
         self._mirroring = 0
         self.network.serve(MEET, self._on_request)
-        self.network.serve_plain(PLAIN, self._on_connection)
+        self.network.serve_plain(PLAIN_PREFIX, self._on_connection)
 
     @property
     def served(self) -> int:
@@ -119,7 +119,7 @@ class HolePuncher:
         try:
             with trio.fail_after(MIRROR_S):
                 async with await tunnel_shell.open_stream(host, port, behind) as stream:
-                    await stream.send_all(PLAIN + _REFLECT_ID)
+                    await stream.send_all(PLAIN_PREFIX + _REFLECT_ID)
                     return bool(await _read_address(stream))  # that node reflects our address
         except (OSError, UnreachableError, trio.BrokenResourceError, trio.TooSlowError):
             return False
@@ -163,7 +163,7 @@ class HolePuncher:
             return await arrived(), CALLED_BACK
 
     async def _on_connection(self, stream: trio.SocketStream) -> None:
-        """Handles an inbound connection that starts with PLAIN: a reversal or an address query."""
+        """Handles a connection that starts with PLAIN_PREFIX: a reversal or an address query."""
         with trio.move_on_after(MEET_S):
             key = await _read_id(stream)
             if key == _REFLECT_ID:
@@ -217,7 +217,7 @@ class HolePuncher:
                     for mirror in self._ip4_mirrors()[:2]:
                         stream = await _connect(port, mirror)
                         port = sockets.enter_context(stream.socket).getsockname()[1]
-                        await stream.send_all(PLAIN + _REFLECT_ID)
+                        await stream.send_all(PLAIN_PREFIX + _REFLECT_ID)
                         seen[await _read_address(stream)] = None
             except (OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
                 raise UnreachableError(
@@ -286,7 +286,7 @@ class HolePuncher:
                         timeout.deadline = trio.current_time() + MEET_S
                         stream = await _punch(port, where)
                 async with stream:
-                    await stream.send_all(PLAIN + request.id)
+                    await stream.send_all(PLAIN_PREFIX + request.id)
                     async with await trio.open_tcp_stream(*self.ports[request.number]) as here:
                         timeout.deadline = math.inf
                         await pass_on(stream, here)
@@ -381,7 +381,7 @@ def _is_public(host: str) -> bool:
 
 async def _read_id(stream: trio.SocketStream) -> bytes:
     """Reads the id that a connection starts with; shorter if the connection ends first."""
-    return (await read_up_to(stream, len(PLAIN) + _ID_BYTES)).removeprefix(PLAIN)
+    return (await read_up_to(stream, len(PLAIN_PREFIX) + _ID_BYTES)).removeprefix(PLAIN_PREFIX)
 
 
 async def _read_address(stream: trio.SocketStream) -> str:

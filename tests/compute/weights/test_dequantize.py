@@ -104,7 +104,7 @@ def test_triton_is_used_only_if_it_passes_the_self_test(
         return dequantize._int4_by_addcmul(pairs, scales)
 
     monkeypatch.setitem(sys.modules, KERNELS, SimpleNamespace(dequantize_int4=kernel))
-    monkeypatch.setattr(dequantize, "_has_triton", lambda _: True)
+    monkeypatch.setattr(dequantize, "has_triton", lambda _: True)
     with other_device():
         chosen = int4_dequantizer.__wrapped__(torch.device(DEVICE))
     assert chosen is (dequantize._int4_by_addcmul if failure else dequantize._int4_by_triton)
@@ -131,7 +131,7 @@ def test_triton_is_tried_only_on_cards_that_it_supports(
 ) -> None:
     monkeypatch.setattr(dequantize, "find_spec", lambda _: package)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
-    assert dequantize._has_triton(torch.device(device)) == is_tried
+    assert dequantize.has_triton(torch.device(device)) == is_tried
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.multiaddr import of_socket
 from p2pnet.net.nat import hole_punching
-from p2pnet.net.nat.hole_punching import CALLED_BACK, MEET, PLAIN, HolePuncher
+from p2pnet.net.nat.hole_punching import CALLED_BACK, MEET, PLAIN_PREFIX, HolePuncher
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -181,5 +181,5 @@ async def test_port_is_checked_to_reach_a_node() -> None:
 
 async def test_unexpected_connection_is_closed() -> None:
     async with world() as setup, await trio.open_tcp_stream(*setup.home.listening[0]) as stranger:
-        await stranger.send_all(PLAIN + b"x" * 16)
+        await stranger.send_all(PLAIN_PREFIX + b"x" * 16)
         assert await stranger.receive_some() == b""

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 # Takes a batch, the queries, keys and values, the window, the scale and the sinks. Differentiable.
 AttentionKernel = Callable[[Batch, Tensor, Tensor, Tensor, int, float, Tensor | None], Tensor]
 
-_ERROR_MAX = 0.01  # in the test of a kernel; float16 rounds by up to 0.0005
+_ATTENTION_ERROR_MAX = 0.01  # in the test of a kernel; float16 rounds by up to 0.0005
 _aten: Any = torch.ops.aten
 
 
@@ -150,7 +150,7 @@ def why_unusable(kernel: AttentionKernel, heads: Heads, device: torch.device) ->
             raise
         return str(error).partition("\n")[0]
     for ours, theirs in zip(found, wanted, strict=True):
-        if not (ours - theirs).norm() <= _ERROR_MAX * theirs.norm():
+        if not (ours - theirs).norm() <= _ATTENTION_ERROR_MAX * theirs.norm():
             return "its results are wrong"
     return "" if all(map(torch.equal, found, again)) else "it does not repeat its bits"
 

@@ -21,9 +21,9 @@ from p2pnet.compute.backends.gpu.kernels import Kernels, Scaled, empty_scaled
 from p2pnet.compute.operations.projections import Projection
 from p2pnet.compute.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 from p2pnet.compute.rope import Angles
-from p2pnet.compute.stored_weights import FLOAT32
+from p2pnet.compute.stored_weights import FLOAT32_KIND
 
-_NORM_MIN = tl.constexpr(kernels.NORM_MIN)
+_ROW_NORM_MIN = tl.constexpr(kernels.NORM_MIN)
 _ROW_NORM_MAX = tl.constexpr(kernels.ROW_NORM_MAX)
 _EXPONENT_BITS = tl.constexpr(kernels.EXPONENT_BITS)
 _GROUP = tl.constexpr(GROUP)
@@ -59,11 +59,11 @@ class TritonKernels(Kernels):
 
     def write_weight(self, out: Tensor, layer: Projection, scale: float) -> None:
         weight = layer.weight
-        parts = {FLOAT32: weight} if isinstance(weight, Tensor) else weight.parts()
+        parts = {FLOAT32_KIND: weight} if isinstance(weight, Tensor) else weight.parts()
         if parts is None:
             super().write_weight(out, layer, scale)
             return
-        kind = next(kind for kind in (FLOAT32, BFLOAT16, INT8, INT4) if kind in parts)
+        kind = next(kind for kind in (FLOAT32_KIND, BFLOAT16, INT8, INT4) if kind in parts)
         down, up = (None, None) if layer.pair is None else map(Tensor.contiguous, layer.pair)
         rows, columns = out.shape
         tile = 64, 128
@@ -123,7 +123,7 @@ class TritonKernels(Kernels):
 @triton.jit
 def _row_scale(squares):
     """`kernels.scales_for`."""
-    norm = tl.maximum(tl.sqrt(tl.sum(squares)), _NORM_MIN)
+    norm = tl.maximum(tl.sqrt(tl.sum(squares)), _ROW_NORM_MIN)
     power = (norm.to(tl.int32, bitcast=True) & _EXPONENT_BITS).to(tl.float32, bitcast=True)
     return power * (2 / _ROW_NORM_MAX)
 
