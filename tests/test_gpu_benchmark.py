@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[1]
 
 
 @pytest.mark.more
+@pytest.mark.alone  # its parts have time limits
 def test_the_tiny_form_passes(tmp_path: Path) -> None:
     command = sys.executable, "-m", "benchmarks.gpu", "--device", "cpu", "--output", str(tmp_path)
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

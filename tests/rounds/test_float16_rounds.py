@@ -72,7 +72,7 @@ async def test_dpo_learns(tmp_path: Path, used: set[tuple[str, bool]]) -> None:
 async def test_a_card_that_fails_its_check_trains_in_float32(
     tmp_path: Path, used: set[tuple[str, bool]], monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
-    monkeypatch.setattr(choice, "DISTANCE_MAX", 0.0)
+    monkeypatch.setattr(choice, "GRADIENT_ERROR_MAX", 0.0)
     async with imported(tmp_path, "a", trusted="a") as (swarm, base):
         install_gpu(swarm["a"])
         await (await base.adapter(2, rounds=2)).train(TEXTS[:4], batch_size=2)
