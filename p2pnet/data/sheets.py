@@ -62,6 +62,7 @@ class Sheet(NamedTuple):
         columns: their numbers in the sheet, from 1.
         hidden: the indexes of those that are hidden.
         hidden_rows: how many were left out for that reason.
+        unsupported_formats: those whose cells have their plain values instead.
         packed: the rows, as compressed JSON lines.
     """
 
@@ -69,6 +70,7 @@ class Sheet(NamedTuple):
     columns: list[int]
     hidden: list[int]
     hidden_rows: int
+    unsupported_formats: list[str]
     last_row: int
     packed: bytes
 
@@ -78,7 +80,7 @@ class Sheet(NamedTuple):
             for number, cells in map(json.loads, lines):
                 for at, cell in enumerate(cells):
                     if not isinstance(cell, str):
-                        cells[at] = self._cell(number, at, *cell)
+                        cells[at] = self._cell(number, at, *cell[:4])
                 yield number, cells
 
     def _cell(self, row: int, at: int, text: str, value: Any, code: str, problem: str) -> Cell:

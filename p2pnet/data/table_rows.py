@@ -43,6 +43,7 @@ CSV, PARQUET = (".csv", ".tsv"), ".parquet"
 TABLE_ROW_SUFFIXES = (*JSON_SUFFIXES, *CSV, PARQUET, *SHEETS)
 FIRST_ROWS = 100  # which show what a table has
 _START_CHARS = 4096
+_FORMATS_SHOWN = 3
 _TOP_ROWS = 32  # of a sheet, which has its header among them
 
 
@@ -144,6 +145,10 @@ class Table:
         """How many filled rows a sheet does not show."""
         return self._sheet.hidden_rows if self._sheet else 0
 
+    def unsupported_formats(self) -> list[str]:
+        """The number formats of a sheet whose cells are read as plain values instead."""
+        return self._sheet.unsupported_formats if self._sheet else []
+
     def hidden_columns(self) -> list[int]:
         """The indexes of the `headings` that a sheet does not show."""
         return self._sheet.hidden if self._sheet else []
@@ -199,6 +204,11 @@ class Table:
             )
         if self._sheet.hidden_rows:
             self._notes.append(f"leaving out {counted(self._sheet.hidden_rows, 'hidden row')}")
+        if formats := self._sheet.unsupported_formats:
+            self._notes.append(
+                "reading plain values and ISO dates where the number format is not supported: "
+                f"{listed(formats, _FORMATS_SHOWN)}"
+            )
 
     def _find_header(self, wanted: Sequence[str], is_header: IsHeader | None) -> Header:
         usual: list[IsHeader] = [_has_all(wanted), _fits_rows_below, lambda names, _: any(names)]

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from datetime import datetime, time
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 import workbook_files
@@ -84,6 +85,29 @@ def test_texts_are_read_as_shown_and_numbers_in_full(tmp_path):
     assert (found.x.tolist(), found.y.tolist()) == ([[1234, pytest.approx(0.154)]], [12.5])
 
 
+def test_formats_hide_texts_and_unsupported_ones_are_named_once(tmp_path, caplog):
+    def style(sheet):
+        for row in (2, 3):
+            for cell, code in zip(sheet[row], (";;;", '"Room "@', "ge.m.d", "0 kg"), strict=True):
+                cell.number_format = code
+        sheet.column_dimensions["D"].hidden = True
+
+    rows = [["pin", "room", "day", "mass"], *[["4455", "B12", datetime(2026, 3, 4), 5]] * 2]
+    path = write_xlsx(tmp_path / "a.xlsx", rows, style)
+    assert read(path) == read(path) == [["", "Room B12", "2026-03-04"]] * 2
+    (message,) = caplog.messages
+    assert message.endswith("ISO dates where the number format is not supported: ge.m.d")
+
+
+def test_a_workbook_without_its_first_sheet_is_damaged(tmp_path):
+    path = write_xlsx(tmp_path / "a.xlsx", TICKETS, lambda each: each.parent.copy_worksheet(each))
+    with ZipFile(path) as whole, ZipFile(tmp_path / "b.xlsx", "w") as damaged:
+        for name in set(whole.namelist()) - {SHEET}:
+            damaged.writestr(name, whole.read(name))
+    with pytest.raises(UsageError, match="it is damaged"):
+        read(tmp_path / "b.xlsx")
+
+
 def test_a_merged_cell_counts_for_each_row_beside_it(tmp_path):
     def merge(sheet):
         for cells in ("A1:B1", "A2:A3", "B2:B3", "B4:B6"):
@@ -129,6 +153,19 @@ def test_an_xls_file_is_read_alike():
     assert [list(row.cells.values()) for row in table.rows()] == [
         [text, "delivery", "0110", "04.03.2026", "#N/A"] for text in ("Late", "Wet")
     ]
+
+
+def test_an_ods_file_shares_nothing_that_its_formats_hide(tmp_path):
+    names = [ods_cell(name) for name in ("name", "pin", "salary", "day")]
+    cells = [
+        ods_cell("Ann"),
+        ods_cell("", "string", 'office:string-value="4455"'),
+        ods_cell("", "float", 'office:value="900"'),
+        ods_cell("###", "date", 'office:date-value="32767-12-31"'),
+    ]
+    rows = "".join(f"<table:table-row>{''.join(row)}</table:table-row>" for row in (names, cells))
+    write_ods_content(path := tmp_path / "a.ods", f"<table:table>{rows}</table:table>")
+    assert read(path) == [["Ann", "", "", "###"]]
 
 
 def test_an_ods_file_is_read_alike(tmp_path):

@@ -113,6 +113,8 @@ def _describe_sheet(path: Path, sheet: str, has_names: bool | None) -> dict[str,
         found["has_names"] = has_names
     if table.sheet:
         found |= {"sheet": table.sheet, "sheets": table.sheets, "hidden_rows": table.hidden_rows()}
+    if formats := table.unsupported_formats():
+        found["unsupported_formats"] = formats
     if table.has_header and not has_names:  # a letter alone says nothing
         found["first_cells"] = {name: cell[:_CELL_CHARS_SHOWN] for name, cell in rows[0].items()}
     return found

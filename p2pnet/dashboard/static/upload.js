@@ -111,6 +111,7 @@ async function preview() {
   setText($("upload-rest"), [
     found.total > found.shown.length && `And ${(found.total - found.shown.length).toLocaleString()} more.`,
     found.incomplete && `Shared but not learned, for an empty input or reply: ${plural(found.incomplete, "row")}.`,
+    table.unsupported_formats && `Cells have their plain values or ISO dates where the number format is not supported: ${names(table.unsupported_formats.slice(0, 3))}.`,
     found.is_task && "These replies are labels or fields. A model that learns only such tables does that task, and no longer chats.",
   ].filter(Boolean).join(" "));
   $("upload-preview").hidden = false;

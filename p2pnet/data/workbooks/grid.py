@@ -8,7 +8,14 @@ from typing import NamedTuple
 
 from openpyxl.utils.datetime import from_excel
 
-from p2pnet.data.workbooks.number_formats import GENERAL, is_date, shown
+from p2pnet.data.workbooks.format_codes import GENERAL, LOCAL_DATES
+from p2pnet.data.workbooks.number_formats import (
+    UnsupportedFormatError,
+    is_date,
+    plain_format,
+    shown,
+    shown_text,
+)
 from p2pnet.errors import MalformedError
 
 CELLS_MAX = 2_000_000
@@ -26,29 +33,55 @@ class TooLargeError(MalformedError):
 
 
 class Entry(NamedTuple):
-    """A cell that is more than a text; see `sheets.Cell`. A date's or time's value is ISO 8601."""
+    """A cell that is more than a text; see `sheets.Cell`. A date's or time's value is ISO 8601.
+
+    Attributes:
+        unsupported_format: the cell's format, if `text` is the plain value instead.
+    """
 
     text: str
     value: float | str | None = None
     number_format: str = GENERAL
     problem: str = ""
+    unsupported_format: str = ""
 
 
 def number_entry(value: float, code: str, *, is_1904: bool = False) -> Entry:
     """A number, or the date that it counts the days to, in a format."""
     value = int(value) if value % 1 == 0 and abs(value) < 2**53 else value
     try:
-        if not is_date(code):
-            return Entry(shown(value, code), value, code)
-        days = value + _DAYS_BEFORE_1904 if is_1904 and value >= 1 else value
-        return Entry(shown(days, code), from_excel(days).isoformat(), code)
+        return _formatted(value, code, is_1904)
     except (ArithmeticError, ValueError):  # such as an id in a column of dates
         return Entry(shown(value, GENERAL), value)
 
 
-def boolean_entry(value: bool) -> Entry:
-    """TRUE or FALSE."""
-    return Entry(str(value).upper(), value)
+def _formatted(value: float, code: str, is_1904: bool) -> Entry:
+    stored: float | str = value
+    if is_date(value, code):
+        value += _DAYS_BEFORE_1904 if is_1904 and value >= 1 else 0
+        stored = from_excel(value).isoformat()
+    try:
+        text = shown(value, code)
+    except UnsupportedFormatError:
+        plain = plain_format(value, code)
+        kept = plain if code in LOCAL_DATES.values() else code
+        return Entry(shown(value, plain), stored, kept, unsupported_format=code)
+    # A hidden number has no value either. But many formats leave just the zeros blank.
+    return Entry(text, stored, code) if text or not value else Entry("")
+
+
+def text_entry(text: str, code: str) -> str | Entry:
+    """A text in a format, which may add to it or hide it."""
+    try:
+        return shown_text(text, code) if text.strip() else ""
+    except UnsupportedFormatError:
+        return Entry(text, unsupported_format=code)
+
+
+def boolean_entry(value: bool, code: str = GENERAL) -> Entry:
+    """TRUE or FALSE, unless the format hides texts."""
+    text = str(value).upper()
+    return Entry(text, value) if text_entry(text, code) else Entry("")
 
 
 def error_entry(text: str) -> Entry:
@@ -99,6 +132,16 @@ class Grid:
         columns = sorted({column for row in self._rows.values() for column in row})
         self._budget.spend(sum(len(columns) - len(row) for row in self._rows.values()))
         return columns, len(hidden)
+
+    def unsupported_formats(self) -> list[str]:
+        """Those of the visible cells. Call `finish` first."""
+        codes = (
+            cell.unsupported_format
+            for row in self._rows.values()
+            for column, cell in row.items()
+            if isinstance(cell, Entry) and column not in self.hidden_columns
+        )
+        return list(dict.fromkeys(filter(None, codes)))
 
     def rows(self, columns: list[int]) -> Iterator[tuple[int, list[str | Entry]]]:
         """Yields the numbered rows that have a cell."""

@@ -14,6 +14,7 @@ from xml.etree.ElementTree import Element, iterparse
 
 from openpyxl.utils.datetime import to_excel
 
+from p2pnet.data.workbooks.format_codes import DATE, DATE_AND_TIME, GENERAL
 from p2pnet.data.workbooks.grid import (
     COLUMNS_MAX,
     ROWS_MAX,
@@ -25,7 +26,6 @@ from p2pnet.data.workbooks.grid import (
     error_entry,
     number_entry,
 )
-from p2pnet.data.workbooks.number_formats import DATE, DATE_AND_TIME, GENERAL
 
 _OFFICE, _STYLE, _TABLE, _TEXT = (
     f"{{urn:oasis:names:tc:opendocument:xmlns:{name}:1.0}}"
@@ -86,18 +86,24 @@ def _read_row(element: Element, rows: range, grid: Grid) -> None:
 
 
 def _entry(cell: Element) -> str | Entry:
-    text = "\n".join(map(_text, cell.findall(f"{_TEXT}p")))
+    paragraphs = cell.findall(f"{_TEXT}p")
+    text = "\n".join(map(_text, paragraphs))
     kind, formula = cell.get(f"{_OFFICE}value-type"), cell.get(f"{_TABLE}formula")
     if cell.get(f"{_CALC}value-type") == "error":
         return error_entry(text)
     if formula and kind is None and not len(cell):
         return Entry(formula.removeprefix("of:"), problem=UNCALCULATED)
+    if paragraphs and not text.strip():  # its format hides it; see `number_entry` for zeros
+        return Entry("", 0) if cell.get(f"{_OFFICE}value") == "0" else ""
     match kind:
         case "float" | "percentage" | "currency":
             value = float(cell.attrib[f"{_OFFICE}value"])
             found = _number(value, text)
         case "date":
-            moment = datetime.fromisoformat(cell.attrib[f"{_OFFICE}date-value"])
+            try:
+                moment = datetime.fromisoformat(cell.attrib[f"{_OFFICE}date-value"])
+            except ValueError:  # such as an id in a column of dates
+                return text
             code = DATE_AND_TIME if moment.hour or moment.minute else DATE
             found = number_entry(to_excel(moment.replace(tzinfo=None)), code)
         case "time" if parts := _DURATION.fullmatch(cell.attrib[f"{_OFFICE}time-value"]):

@@ -67,6 +67,7 @@ def _sheet_json(grid: Grid) -> dict[str, Any]:
         "columns": columns,
         "hidden": [at for at, column in enumerate(columns) if column in grid.hidden_columns],
         "hidden_rows": hidden_rows,
+        "unsupported_formats": grid.unsupported_formats(),
         "last_row": number,
         "packed": base64.b64encode(packed.getvalue()).decode(),
     }

@@ -8,8 +8,16 @@ from typing import IO, Any
 
 import xlrd
 
-from p2pnet.data.workbooks.grid import Budget, Entry, Grid, boolean_entry, error_entry, number_entry
-from p2pnet.data.workbooks.number_formats import BUILT_IN, GENERAL
+from p2pnet.data.workbooks.format_codes import BUILT_IN, GENERAL
+from p2pnet.data.workbooks.grid import (
+    Budget,
+    Entry,
+    Grid,
+    boolean_entry,
+    error_entry,
+    number_entry,
+    text_entry,
+)
 
 _SYSTEM_DATES = (14, 22)
 
@@ -42,13 +50,14 @@ def _read_sheet(book: Any, sheet: Any, grid: Grid) -> Grid:
 
 
 def _entry(book: Any, cell: Any) -> str | Entry:
-    match cell.ctype:
-        case xlrd.XL_CELL_TEXT:
-            return str(cell.value)
-        case xlrd.XL_CELL_BOOLEAN:
-            return boolean_entry(bool(cell.value))
-        case xlrd.XL_CELL_ERROR:
-            return error_entry(xlrd.error_text_from_code.get(cell.value, "#N/A"))
     key = book.xf_list[cell.xf_index].format_key
     stored = None if key in _SYSTEM_DATES else book.format_map[key].format_str
-    return number_entry(cell.value, stored or BUILT_IN.get(key, GENERAL), is_1904=book.datemode)
+    code = stored or BUILT_IN.get(key, GENERAL)
+    match cell.ctype:
+        case xlrd.XL_CELL_TEXT:
+            return text_entry(str(cell.value), code)
+        case xlrd.XL_CELL_BOOLEAN:
+            return boolean_entry(bool(cell.value), code)
+        case xlrd.XL_CELL_ERROR:
+            return error_entry(xlrd.error_text_from_code.get(cell.value, "#N/A"))
+    return number_entry(cell.value, code, is_1904=book.datemode)

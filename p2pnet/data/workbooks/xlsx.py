@@ -19,6 +19,7 @@ from openpyxl.utils.datetime import MAC_EPOCH, to_excel
 from openpyxl.worksheet._reader import WorkSheetParser
 from openpyxl.xml.constants import REL_NS, SHARED_STRINGS, SHEET_MAIN_NS, STYLES_TYPE
 
+from p2pnet.data.workbooks.format_codes import BUILT_IN, DATE, GENERAL
 from p2pnet.data.workbooks.grid import (
     CELLS_MAX,
     COLUMNS_MAX,
@@ -30,8 +31,8 @@ from p2pnet.data.workbooks.grid import (
     boolean_entry,
     error_entry,
     number_entry,
+    text_entry,
 )
-from p2pnet.data.workbooks.number_formats import BUILT_IN, DATE, GENERAL
 
 _NS = f"{{{SHEET_MAIN_NS}}}"
 _STRICT = {
@@ -73,6 +74,7 @@ def read_xlsx(file: IO[bytes], budget: Budget) -> Iterator[Grid]:
     book = _Workbook(reader, package)
     for sheet, part in reader.parser.find_sheets():
         if sheet.state == "visible":
+            package.getinfo(part.target)  # raises if it is missing, since the file is then damaged
             yield book.read(part.target, Grid(sheet.name, budget))
 
 
@@ -121,10 +123,10 @@ class _Workbook:
             case "d":
                 return number_entry(to_excel(value), DATE if code == GENERAL else code)
             case "b":
-                return boolean_entry(value)
+                return boolean_entry(value, code)
             case "e":
                 return error_entry(value)
-        return _unescaped(value)
+        return text_entry(_unescaped(value), code)
 
 
 def _is_hidden(element: Element, size: str) -> bool:
