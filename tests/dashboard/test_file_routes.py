@@ -125,7 +125,9 @@ async def test_a_workbook_is_read_below_its_title(tmp_path, temporary, monkeypat
     found = spreadsheets.preview(file, Selection("Room", ("Who",)))
     assert [each["text"] for each in found["shown"][0]["fields"]] == ["Mira Okafor", "417"]
     with pytest.raises(UsageError, match="only numbers"):
-        spreadsheets.preview(file, Selection("Room", ("Floor",)))
+        spreadsheets.preview(file, Selection("Who", ("Floor", "Room")))
+    assert spreadsheets.preview(file, Selection("Who", ("Room",)))["is_unclear"]
+    assert not spreadsheets.preview(file, Selection("Who", ("Room",), is_task=False))["is_unclear"]
 
 
 @on_asyncio

@@ -124,8 +124,10 @@ def preview(path: Path, choice: Selection) -> dict[str, Any]:
     """Reads the rows as registering them will. Blocks, and raises UsageError."""
     chosen = Reference(path.name, choice=choice, files={path.name: path})
     source = open_table(chosen)
-    if source is None or not has_text_inputs(chosen):
-        raise UsageError("this input has only numbers or empty cells: choose a column with text")
+    has_text = has_text_inputs(chosen)
+    # A single column of numbers may have codes, such as postcodes.
+    if source is None or not (has_text or len(choice.columns) == 1):
+        raise UsageError("these inputs have only numbers or empty cells: choose a column with text")
     total, incomplete, shown = 0, 0, list[dict[str, Any]]()
     for row in source.rows():
         check_cancelled()
@@ -137,5 +139,6 @@ def preview(path: Path, choice: Selection) -> dict[str, Any]:
     if not shown:
         raise UsageError("no row has both an input and a reply: choose other columns")
     (names,) = table_names([source])
-    kind = {"is_task": names.is_task, "is_unclear": bool(unclear_tables([source]))}
+    is_unclear = bool(unclear_tables([source])) or (not has_text and choice.is_task is None)
+    kind = {"is_task": names.is_task, "is_unclear": is_unclear}
     return {"total": total, "incomplete": incomplete, "shown": shown, **kind}
