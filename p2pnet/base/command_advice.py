@@ -85,3 +85,26 @@ class UnclearTaskError(UsageError):
             f"every row, {facts}; for a model that gives such replies to new inputs, and no "
             f"longer chats, {task}"
         )
+
+
+class UnclearSpellingsError(UsageError):
+    """Two common spellings could be one label or two.
+
+    Args:
+        place: their file, as the user has named it.
+    """
+
+    def __init__(self, place: str, one: str, other: str) -> None:
+        super().__init__(place, one, other)
+        self.place, self.spellings = place, (one, other)
+
+    def __str__(self) -> str:
+        return self.with_choices("add #spellings=keep to its name", "#spellings=merge")
+
+    def with_choices(self, keep: str, merge: str) -> str:
+        """The message, given how to choose each."""
+        one, other = self.spellings
+        return (
+            f"in {self.place}, {other!r} could be the label {one!r} or another one: to keep "
+            f"such spellings apart, {keep}; to merge them, {merge}"
+        )

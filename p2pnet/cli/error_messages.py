@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from p2pnet.base.command_advice import UnclearColumnsError, UnclearTaskError
+from p2pnet.base.command_advice import UnclearColumnsError, UnclearSpellingsError, UnclearTaskError
 from p2pnet.base.installation import how_to_complete
 from p2pnet.base.memory_advice import FitsWithError
 from p2pnet.errors import NotFoundError, P2PNetError, SpecError
@@ -26,7 +26,7 @@ def message_of(error: Exception) -> str:
     """What a command prints when it ends with this error."""
     if isinstance(error, UnclearColumnsError) and (words := error.corrected(sys.argv[1:])):
         return error.for_command(command_line("p2pnet", *words))
-    if isinstance(error, UnclearTaskError):
+    if isinstance(error, UnclearTaskError | UnclearSpellingsError):
         return _with_both_commands(error, sys.argv[1:])
     if isinstance(error, FitsWithError):
         return error.beginning_with(command_line("p2pnet", *error.corrected(sys.argv[1:])))
@@ -46,15 +46,20 @@ def message_of(error: Exception) -> str:
     )
 
 
-def _with_both_commands(error: UnclearTaskError, words: list[str]) -> str:
+def _with_both_commands(error: UnclearTaskError | UnclearSpellingsError, words: list[str]) -> str:
     from p2pnet.data.references import with_choice
 
     names_it = re.compile(rf"(--data=)?{re.escape(error.place)}([#\[].*)?").fullmatch
     if not any(map(names_it, words)):
         return str(error)
 
-    def command(is_task: bool) -> str:
-        chosen = (with_choice(word, is_task=is_task) if names_it(word) else word for word in words)
+    def answered(ref: str, answer: bool) -> str:
+        if isinstance(error, UnclearTaskError):
+            return with_choice(ref, is_task=answer)
+        return with_choice(ref, merges_spellings=answer)
+
+    def command(answer: bool) -> str:
+        chosen = (answered(word, answer) if names_it(word) else word for word in words)
         return f"`{command_line('p2pnet', *chosen)}`"
 
     return error.with_choices(f"run {command(False)}", command(True))

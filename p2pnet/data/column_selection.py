@@ -28,7 +28,8 @@ class Selection:
     `is_task`: whether a language model learns it as a task; None if its replies decide that.
     `sheet`: of a workbook; "" for the first that has the columns. It selects no column, so it does
     not count in comparisons. `has_names`: if False, the first row is data, and the columns are
-    named A, B and so on.
+    named A, B and so on. `merges_spellings`: whether labels such as "spam" and "Spam" are one; None
+    if only rare ones are merged. It does not count in comparisons either.
     """
 
     label: str = ""
@@ -37,6 +38,7 @@ class Selection:
     is_task: bool | None = None
     sheet: str = field(default="", compare=False)
     has_names: bool = True
+    merges_spellings: bool | None = field(default=None, compare=False)
 
 
 ALL_COLUMNS = Selection()

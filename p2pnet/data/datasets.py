@@ -22,9 +22,9 @@ import numpy as np
 from p2pnet.base.text import counted
 from p2pnet.data import hub, images
 from p2pnet.data.arrays import ARRAY_SUFFIXES, BY_ROWS, Array, Samples, read_samples
+from p2pnet.data.class_spellings import with_merged_classes
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
-from p2pnet.data.label_spellings import distinct_labels
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
 from p2pnet.data.record_files import JSON_SUFFIXES, plain_suffix
 from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference, rows_of
@@ -51,14 +51,18 @@ def open_data(ref: str) -> tuple[Array, Array]:
     Raises:
         UsageError: the data does not exist, or has an unsupported form.
     """
-    x, y, names = open_samples(ref)
-    if names.classes:
-        log.warning("the labels of %s are text: %s", ref, numbering(names.classes))
-    return x, y
+    samples, named = open_samples(ref), parse_reference(ref)
+    if samples.names.classes:
+        merges = named.choice.merges_spellings
+        samples, notes = with_merged_classes(samples, (), named.place, merges)
+        log.warning("the labels of %s are text: %s", ref, numbering(samples.names.classes))
+        for note in notes:
+            log.warning("%s: %s", ref, note)
+    return samples.x, samples.y
 
 
 def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
-    """Like `open_data`, but also returns the class and column names.
+    """Like `open_data`, but also returns the class and column names. It merges no spellings.
 
     Without `needs_labels`, labels are not read, and `y` has zero columns.
     """
@@ -112,7 +116,7 @@ def _read_files(pattern: str, files: list[str], choice: Selection) -> Samples:
         counted(sum(len(part.x) for part in parts), "sample"),
     )  # fmt: skip
     first = parts[0]
-    classes = distinct_labels(name for part in parts for name in part.names.classes)
+    classes = tuple(sorted({name for part in parts for name in part.names.classes}))
     xs, ys = [], []
     for file, (x, y, names) in zip(files, parts, strict=True):
         _check_alike(files[0], first, file, Samples(x, y, names))

@@ -14,7 +14,7 @@ from p2pnet.base.installation import needs_package
 from p2pnet.base.text import counted
 from p2pnet.data import arrays
 from p2pnet.data.arrays import Array, Samples
-from p2pnet.data.labels import Names, normalize_name, remap_labels
+from p2pnet.data.labels import Names, normalize_label, remap_labels
 from p2pnet.data.references import files_of
 from p2pnet.errors import UsageError
 
@@ -66,7 +66,9 @@ class ImageFolder:
             self.labels: Array = np.empty((len(self.files), 0), np.int64)
             return
         folders = _folders(self.folder) if self.folder.is_dir() else []
-        found = {normalize_name(folder.name): _images(folder) for folder in folders}
+        found: dict[str, list[Path]] = {}
+        for folder in folders:
+            found.setdefault(normalize_label(folder.name), []).extend(_images(folder))
         self.classes = tuple(sorted(name for name, files in found.items() if files))
         if not self.classes:
             raise UsageError(

@@ -10,14 +10,13 @@ import logging
 import math
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from p2pnet.base.text import listed, printable
 from p2pnet.data.columns import Array
-from p2pnet.data.label_spellings import Spellings, distinct_labels
 from p2pnet.errors import UsageError
 
 TABLES_MAX = 64  # that a language model remembers
@@ -27,6 +26,7 @@ _MISSING = ("", "na", "n/a", "#n/a", "nan", "null", "none", "<na>", "-", "?")
 
 log = logging.getLogger(__name__)
 
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 _AMOUNT = re.compile(r"[-+]?[$€£¥]\s?[\d.,]+|[-+]?[\d.,]+\s?[$€£¥%]")
 
 
@@ -94,14 +94,14 @@ def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
     """
     text = np.char.decode(text, "utf-8", "replace") if text.dtype.kind == "S" else text
     cells, places = np.unique(text, return_inverse=True)
-    texts = [normalize_name(cell) for cell in cells.tolist()]
+    texts = [normalize_label(cell) for cell in cells.tolist()]
     numbers = [finite(label) for label in texts]
     names = sorted(dict.fromkeys(texts))
     words = [name for name in names if finite(name) is None]
     if not words:
         return _plain(np.array(numbers))[places].reshape(text.shape), ()
     fractions = any(number is not None and not number.is_integer() for number in numbers)
-    gaps = [word for word in words if word.lower() in _MISSING]
+    gaps = list(filter(is_missing, words))
     if "" in names or fractions or (gaps and len(words) < len(names)):
         wrong = "" if "" in names else (gaps or words)[0]
         first = int(np.flatnonzero(places.reshape(-1) == texts.index(wrong))[0]) + 1
@@ -112,8 +112,23 @@ def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
             f"the label {words[0]!r} is a number with a unit: remove the unit, or, if it "
             "names a class, begin it with a letter"
         )
-    classes = distinct_labels(texts[at] for at in places.reshape(-1).tolist())
-    return remap_labels(places, texts, classes, "").reshape(text.shape), classes
+    return remap_labels(places, texts, names, "").reshape(text.shape), tuple(names)
+
+
+def is_missing(label: str) -> bool:
+    """Whether a cell stands for no value, if the others are numbers."""
+    return label.lower() in _MISSING
+
+
+def normalize_label(text: str) -> str:
+    """Like `normalize_name`, but keeps joiners and all else except for control characters."""
+    return " ".join(_CONTROL.sub(" ", unicodedata.normalize("NFC", text)).split())
+
+
+def as_known(label: str, known: Collection[str]) -> str:
+    """A label as a network knows it. Up to 0.7.0, spaces replaced its invisible characters."""
+    earlier = normalize_name(label)
+    return earlier if label not in known and earlier in known else label
 
 
 def normalize_name(text: str) -> str:
@@ -142,8 +157,8 @@ def remap_labels(y: Array, names: Sequence[str], known: Sequence[str], whose: st
     Raises:
         UsageError: a label is not in `known`; the message names it.
     """
-    place, spellings = {name: number for number, name in enumerate(known)}, Spellings(known)
-    names = [spellings.label_of(name) or name for name in names]
+    place = {name: number for number, name in enumerate(known)}
+    names = [as_known(name, place) for name in names]
     used = np.unique(y)
     unknown = [names[number] for number in used.tolist() if names[number] not in place]
     if unknown:
@@ -209,7 +224,7 @@ def quoted(names: Sequence[str]) -> str:
 
 def numbering(names: Sequence[str]) -> str:
     """Formats classes as "bee = 0, cat = 1", with a warning if two look like the same name."""
-    shown = ", ".join(f"{printable(name)} = {number}" for number, name in enumerate(names[:_SHOWN]))
+    shown = ", ".join(f"{_shown(name)} = {number}" for number, name in enumerate(names[:_SHOWN]))
     shown += " …" * (len(names) > _SHOWN)
     known: dict[str, str] = {}
     for name in names:
@@ -218,6 +233,11 @@ def numbering(names: Sequence[str]) -> str:
             return f"{shown}; {known[letters]!r} and {name!r} are counted as separate classes"
         known[letters] = name
     return shown
+
+
+def _shown(label: str) -> str:
+    """A label that is safe to print. Joiners are part of Persian's and other scripts' words."""
+    return "".join(char if char in "\u200c\u200d" else printable(char) for char in label)
 
 
 def labels_as_text(labels: Array) -> Array:

@@ -7,7 +7,8 @@
 After `#` come the label column, the feature or text columns, a workbook's sheet, the file's
 SHA-256, and a dataset's config and split. `task=yes` or `task=no` says whether a language model
 learns a table as a task, and `header=no` that its first row is data. `chat_template=no` has a model
-read `prompt` and `completion` as they are.
+read `prompt` and `completion` as they are. `spellings=keep` or `spellings=merge` decides whether
+labels that differ only in case or spacing are one.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from p2pnet.v1.records_pb2 import Source
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
-_KEYS = "sha256|label|columns|sheet|header|chat_template|config|split|task"
+_KEYS = "sha256|label|columns|sheet|header|chat_template|config|split|task|spellings"
 _WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
 # A reference: "text:", a place, and a selection.
 _SOURCE = re.compile(
@@ -78,12 +79,17 @@ def parse_reference(ref: str) -> Reference:
     for key in ("task", "header", "chat_template"):
         if wanted.get(key) not in (None, "yes", "no"):
             raise UsageError(f"{public_source(ref)}: write {key}=yes or {key}=no")
+    if wanted.get("spellings") not in (None, "keep", "merge"):
+        raise UsageError(f"{public_source(ref)}: write spellings=keep or spellings=merge")
+    merges = wanted["spellings"] == "merge" if "spellings" in wanted else None
     is_task = wanted["task"] == "yes" if "task" in wanted else None
     has_names = wanted.get("header") != "no"
     label, sheet, config, split = (
         unquote(wanted.get(key, "")) for key in ("label", "sheet", "config", "split")
     )
-    choice = Selection(label, columns, is_task=is_task, sheet=sheet, has_names=has_names)
+    choice = Selection(
+        label, columns, is_task=is_task, sheet=sheet, has_names=has_names, merges_spellings=merges
+    )
     if (is_raw := wanted.get("chat_template") == "no") and choice != ALL_COLUMNS:
         raise UsageError(
             f"{public_source(ref)}: chat_template=no is for the columns prompt and completion: "
@@ -99,6 +105,7 @@ def with_choice(
     sheet: str = "",
     has_names: bool = True,
     is_task: bool | None = None,
+    merges_spellings: bool | None = None,
 ) -> str:
     """Adds the fields of a `Selection` to a reference."""
     place, _ = rows_of(share_of(ref)[0])
@@ -110,6 +117,8 @@ def with_choice(
     wanted += [f"sheet={quote(sheet)}"] if sheet else []
     wanted += [] if has_names else ["header=no"]
     wanted += [] if is_task is None else [f"task={'yes' if is_task else 'no'}"]
+    if merges_spellings is not None:
+        wanted.append(f"spellings={'merge' if merges_spellings else 'keep'}")
     if not wanted:
         return ref
     mark = "#" if known.place == place else "&"

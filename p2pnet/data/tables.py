@@ -28,7 +28,7 @@ from p2pnet.data.column_selection import (
     unique_names,
 )
 from p2pnet.data.columns import Array, Column
-from p2pnet.data.labels import finite, normalize_name
+from p2pnet.data.labels import finite, is_missing, normalize_name
 from p2pnet.data.sheets import SHEETS, Cell
 from p2pnet.data.table_rows import Table, check_cell, column_key, row_width
 from p2pnet.errors import UsageError
@@ -114,7 +114,20 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
     found = {"x": Column.of(samples, columns)}
     if not choice.needs_labels:
         return found
-    return found | {"y": Column.of(np.array([label(line, row[label_at]) for line, row in rows]))}
+    labels = [label(line, row[label_at]) for line, row in rows]
+    return found | {"y": Column.of(np.array(_as_written(labels, rows, label_at)))}
+
+
+def _as_written(labels: list[str], rows: Rows, at: int) -> list[str]:
+    """Beside words, a label such as "true" or "+1" is a class's name, and not a number.
+
+    Fractions beside words stay numbers, for `read_labels` to refuse.
+    """
+    numbers = [finite(label) for label in set(labels)]
+    has_fractions = any(number is not None and not number.is_integer() for number in numbers)
+    cells = [row[at] for _, row in rows]
+    has_gaps = any(map(is_missing, set(cells)))
+    return cells if None in numbers and not (has_fractions or has_gaps) else labels
 
 
 def _is_header(choice: Selection, names: list[str], below: list[list[str]]) -> bool:

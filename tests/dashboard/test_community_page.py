@@ -540,11 +540,18 @@ def test_the_upload_asks_whether_a_table_is_facts(page: browsers.Page) -> None:
     browsers.expect(contribute).to_have_count(0)
     assert facts.bounding_box()["width"] < 30
     check_accessibility(page)
-    found["is_unclear"] = False
+    found |= {"is_unclear": False, "unclear_spellings": ["MW", "mW"]}
     with page.expect_request("**/uploads/preview") as sent:
         facts.check()
     assert sent.value.post_data_json["is_task"] is False
+    page.get_by_text("Are “MW” and “mW” the same label?").wait_for()
+    browsers.expect(contribute).to_have_count(0)
+    found |= {"unclear_spellings": None, "merged": [["mW", "MW"]]}
+    with page.expect_request("**/uploads/preview") as sent:
+        page.get_by_role("radio", name="The same label").check()
+    assert sent.value.post_data_json["merges_spellings"] is True
     contribute.wait_for()
+    browsers.expect(page.locator("#upload-rest")).to_contain_text("“mW” is learned as “MW”.")
     browsers.expect(facts).to_be_checked()
 
 

@@ -185,7 +185,7 @@ def test_names_are_normalized(tmp_path: Path, caplog: pytest.LogCaptureFixture) 
         "rote-tulpe",
     ]
     np.savez(tmp_path / "t.npz", x=X[:6], y=names)
-    assert open_data(str(tmp_path / "t.npz"))[1].tolist() == [1, 1, 0, 0, 0, 2]
+    assert open_data(f"{tmp_path}/t.npz#spellings=merge")[1].tolist() == [1, 1, 0, 0, 0, 2]
     assert "'Rote Tulpe' and 'rote-tulpe' are counted as separate classes" in caplog.messages[0]
 
 

@@ -212,6 +212,7 @@ class Contribute(FileAction):
     sheet: Text = ""
     has_names: bool = True
     is_task: bool | None = None
+    merges_spellings: bool | None = None
 
     def command(self) -> list[str]:
         return ["data", "register", self._reference(self.file), "--name", self._name()]
@@ -236,10 +237,19 @@ class Contribute(FileAction):
             is_task=self.is_task,
             sheet=self.sheet,
             has_names=self.has_names,
+            merges_spellings=self.merges_spellings,
         )
 
     def _reference(self, file: str) -> str:
-        return with_choice(file, self.reply, self.inputs, self.sheet, self.has_names, self.is_task)
+        return with_choice(
+            file,
+            self.reply,
+            self.inputs,
+            self.sheet,
+            self.has_names,
+            self.is_task,
+            self.merges_spellings,
+        )
 
     def _name(self) -> str:
         return f"upload-{Path(self.file).stem}-{self.upload[:6]}"

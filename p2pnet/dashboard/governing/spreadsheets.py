@@ -13,6 +13,7 @@ from typing import Any
 
 from aiohttp import StreamReader
 
+from p2pnet.base.command_advice import UnclearSpellingsError
 from p2pnet.base.tasks import cancellable, check_cancelled
 from p2pnet.base.units import format_size
 from p2pnet.dashboard.governing.files import SPREADSHEET_BYTES_MAX, TemporaryFolders
@@ -22,8 +23,10 @@ from p2pnet.data.column_selection import Selection
 from p2pnet.data.references import Reference
 from p2pnet.data.table_rows import FIRST_ROWS, TABLE_ROW_SUFFIXES, Table
 from p2pnet.errors import UsageError, file_errors
+from p2pnet.language.data.sources import RecordSource
 from p2pnet.language.data.table_records import (
     has_text_inputs,
+    merged_spellings,
     open_table,
     table_names,
     unclear_tables,
@@ -138,7 +141,16 @@ def preview(path: Path, choice: Selection) -> dict[str, Any]:
             shown.append({"place": f"Row {row.place.number}", "fields": fields_json(row.text)})
     if not shown:
         raise UsageError("no row has both an input and a reply: choose other columns")
-    (names,) = table_names([source])
     is_unclear = bool(unclear_tables([source])) or (not has_text and choice.is_task is None)
-    kind = {"is_task": names.is_task, "is_unclear": is_unclear}
-    return {"total": total, "incomplete": incomplete, "shown": shown, **kind}
+    found = {"total": total, "incomplete": incomplete, "shown": shown, "is_unclear": is_unclear}
+    return found | _task_json(source)
+
+
+def _task_json(source: RecordSource) -> dict[str, Any]:
+    """Whether a table is a task, and its labels' spellings that are merged or need a choice."""
+    try:
+        (names,) = table_names([source])
+    except UnclearSpellingsError as error:
+        return {"is_task": True, "unclear_spellings": error.spellings}
+    merged = merged_spellings(source) if names.classes else {}
+    return {"is_task": names.is_task} | ({"merged": list(merged.items())} if merged else {})

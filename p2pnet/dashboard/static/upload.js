@@ -10,9 +10,12 @@ import {recordItem} from "./records.js";
 let chosenFile = null;
 let table = null;  // as the node has described it
 let isTask = null;  // the user's answer, if the table could be facts or a task
+let mergesSpellings = null;  // likewise, if two spellings could be one label
 let request = new AbortController();
 
 const canUpload = () => !!owner && !!view.community?.found;
+
+const names = texts => texts.map(text => `“${visible(text)}”`).join(", ");
 
 export function drawUpload() {
   $("drop").hidden = !canUpload();
@@ -26,6 +29,7 @@ function reset(status) {
   setText($("upload-error"), "");
   $("upload-preview").hidden = true;
   $("upload-kind").hidden = isTask === null;
+  $("upload-spelling").hidden = mergesSpellings === null;
   offer(null);
 }
 
@@ -53,7 +57,7 @@ async function post(path, body, status) {
 
 async function open([file, ...others]) {
   if (!file) return;
-  table = isTask = null;
+  table = isTask = mergesSpellings = null;
   setText($("upload-title"), `Contribute ${file.name}`);
   $("upload-columns").hidden = $("upload-sheets").hidden = $("upload-header").hidden = true;
   if (!$("upload").open) $("upload").showModal();
@@ -70,7 +74,7 @@ async function open([file, ...others]) {
 
 /** Offers the columns of the file, or of one `sheet`. Without `header`, the node decides whether there is one. */
 async function describe(choice) {
-  table = isTask = null;
+  table = isTask = mergesSpellings = null;
   $("upload-columns").hidden = true;
   const described = await post(`uploads?${new URLSearchParams({name: chosenFile.name, ...choice})}`, chosenFile, "Reading the file…");
   if (!described) return;
@@ -94,11 +98,11 @@ async function preview() {
   }
   const inputs = boxes.filter(box => box.checked).map(box => box.value);
   if (!reply || !inputs.length) return reset("Choose the columns to see what would be learned.");
-  const values = {upload: table.upload, file: table.file, sheet: table.sheet, has_names: table.has_names, inputs, reply, is_task: isTask};
+  const values = {upload: table.upload, file: table.file, sheet: table.sheet, has_names: table.has_names, inputs, reply, is_task: isTask, merges_spellings: mergesSpellings};
   const found = await post("uploads/preview", JSON.stringify(values), "Reading the rows…");
   if (!found) return;
   if (found.is_unclear) return askForKind();
-  const names = columns => columns.map(column => `“${visible(column)}”`).join(", ");
+  if (found.unclear_spellings) return askForSpellings(found.unclear_spellings);
   const unshared = table.columns.filter(column => column != reply && !inputs.includes(column));
   setText($("upload-status"), "");
   setLines($("upload-shared"), "li", [
@@ -112,6 +116,7 @@ async function preview() {
     found.total > found.shown.length && `And ${(found.total - found.shown.length).toLocaleString()} more.`,
     found.incomplete && `Shared but not learned, for an empty input or reply: ${plural(found.incomplete, "row")}.`,
     table.unsupported_formats && `Cells have their plain values or ISO dates where the number format is not supported: ${names(table.unsupported_formats.slice(0, 3))}.`,
+    ...(found.merged ?? []).map(([spelling, label]) => `${names([spelling])} is learned as ${names([label])}.`),
     found.is_task && "These replies are labels or fields. A model that learns only such tables does that task, and no longer chats.",
   ].filter(Boolean).join(" "));
   $("upload-preview").hidden = false;
@@ -131,6 +136,17 @@ function askForKind() {
   $("upload-kind").hidden = false;
 }
 
+function askForSpellings([one, other]) {
+  const answer = (value, label, hint) => option({type: "radio", name: "upload-spelling", onchange: () => { mergesSpellings = value; preview(); }}, label, hint);
+  setText($("upload-spelling-question"), `Are ${names([one])} and ${names([other])} the same label?`);
+  $("upload-spellings").replaceChildren(
+    answer(false, "Different labels", "Every label is learned as it is written."),
+    answer(true, "The same label", "Labels that differ only in case, spacing or order are learned in their commonest spelling."),
+  );
+  reset("Choose one to see what would be learned.");
+  $("upload-spelling").hidden = false;
+}
+
 function acceptDrops(target) {
   for (const type of ["dragover", "dragleave", "drop"]) {
     target.addEventListener(type, event => {
@@ -144,7 +160,7 @@ function acceptDrops(target) {
 
 $("upload-sheet").onchange = ({target}) => describe({sheet: target.value});
 $("upload-has-names").onchange = ({target}) => describe({sheet: $("upload-sheet").value, header: target.checked ? "yes" : "no"});
-$("upload-columns").onchange = () => { isTask = null; preview(); };
+$("upload-columns").onchange = () => { isTask = mergesSpellings = null; preview(); };
 $("upload").onclose = () => { if (!$("upload").open) request.abort(); };
 $("choose-file").onclick = () => $("file").click();
 $("file").onchange = () => {

@@ -35,11 +35,13 @@ class Columns(NamedTuple):
 
     Attributes:
         is_task: the user's decision, if there is one; see `reply_kinds`.
+        merges_spellings: likewise; see `label_spellings`.
     """
 
     inputs: tuple[str, ...]
     reply: str = ""
     is_task: bool | None = None
+    merges_spellings: bool | None = None
 
     def prompt(self, cells: Cells) -> str:
         """The user's message; "" if all inputs are empty. Trained models depend on its form."""
@@ -61,6 +63,13 @@ class Columns(NamedTuple):
         """Those of the columns that a table lacks."""
         keys = {"", *map(column_key, present)}
         return [name for name in (*self.inputs, self.reply) if column_key(name) not in keys]
+
+    def to_json(self) -> dict[str, Any]:
+        """The stored form. It lacks what does not apply, since equal data must keep its bytes."""
+        found = self._asdict()
+        if self.merges_spellings is None:
+            del found["merges_spellings"]
+        return found
 
     @property
     def key(self) -> TableKey:

@@ -11,7 +11,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 
-from p2pnet.data.label_spellings import count_labels
+from p2pnet.data.label_spellings import Merging, merge_spellings
 
 CLOSED_LABELS_MAX = 1000
 _LABEL_WORDS_MAX, _LABEL_CHARS_MAX = 5, 80
@@ -60,10 +60,11 @@ class ReplyCounts:
         self._known = known
         self._rows = self._extracted = self._codes = self._short = self._chars = 0
         self._replies = Counter[str]()
+        self._chosen: dict[str, bool] = {}
         self._is_open = False  # there are too many or too long replies for a set of labels
 
-    def add(self, prompt: str, reply: str) -> None:
-        """Counts a row, unless it is incomplete."""
+    def add(self, prompt: str, reply: str, merges: bool | None = None) -> None:
+        """Counts a row, unless it is incomplete. `merges` is the user's choice for spellings."""
         if not (prompt and reply):
             return
         self._rows += 1
@@ -79,6 +80,8 @@ class ReplyCounts:
                 self._is_open = True
                 return
         self._replies[reply] += 1
+        if merges is not None:
+            self._chosen[reply] = merges and self._chosen.get(reply, True)
 
     @property
     def is_task(self) -> bool:
@@ -106,9 +109,14 @@ class ReplyCounts:
         return self._extracted >= MOST_ROWS * self._rows
 
     @property
+    def merging(self) -> Merging:
+        """What becomes of the replies' spellings, if they are labels."""
+        return merge_spellings(self._replies, self._known, self._chosen)
+
+    @property
     def labels(self) -> tuple[str, ...]:
-        """The different replies, each in one spelling; none if they are too many or too long."""
-        labels = sorted(count_labels(self._replies, self._known))
+        """The different replies after `merging`; none if they are too many or too long."""
+        labels = sorted(self.merging.counts(self._replies))
         fit = not self._is_open and _are_few_enough(len(labels), sum(map(len, labels)))
         return tuple(labels) if fit else ()
 
@@ -119,8 +127,9 @@ class ReplyCounts:
 
     @property
     def _repeated(self) -> int:
-        counts = count_labels(self._replies, self._known).values()
-        return sum(count for count in counts if count > 1)
+        """The rows whose reply recurs in any spelling."""
+        merging = merge_spellings(self._replies, self._known, dict.fromkeys(self._replies, True))
+        return sum(count for count in merging.counts(self._replies).values() if count > 1)
 
 
 def _are_few_enough(count: int, chars: int, spellings: int = 1) -> bool:

@@ -81,6 +81,7 @@ class RecordSource(ABC):
         share_read: how far `rows` has come, from 0 to 1.
         left_out: the columns of their table that were not chosen.
         is_raw: each gets `CHAT_TEMPLATE` set to false.
+        merges_spellings: as in the `Selection` of their file.
     """
 
     name: str
@@ -88,6 +89,7 @@ class RecordSource(ABC):
     share_read = 0.0
     left_out: Sequence[str] = ()
     is_raw = False
+    merges_spellings: bool | None = None
 
     @abstractmethod
     def identity(self) -> Any:
@@ -123,7 +125,7 @@ class RecordSource(ABC):
     def stored(self) -> tuple[Samples, Dataset]:
         """See `Records.stored`. Leaves out the keys that no objective reads, and logs them."""
         origin, count, left_out = None, 0, dict.fromkeys(self.left_out)
-        table = {"columns": columns._asdict()} if (columns := self.columns()) else {}
+        table = {"columns": columns.to_json()} if (columns := self.columns()) else {}
         with (
             file_errors(f"there is no space for {self.name}"),
             tempfile.TemporaryFile(prefix="p2pnet-data-") as file,
@@ -210,6 +212,7 @@ class RecordFiles(RecordSource):
         is_download: bool = False,
     ) -> None:
         self._sheet, self._has_names = choice.sheet, choice.has_names
+        self.merges_spellings = choice.merges_spellings
         self.name, self._names, self._paths = name, list(files), list(files.values())
         self._sizes, self.changed = [], dict[str, datetime]()
         for file, path in files.items():
@@ -421,11 +424,12 @@ class StoredRecords(RecordSource):
         try:
             found = json.loads(next(self.lines(), b""))["columns"]
             inputs, is_task = tuple(map(normalize_name, found["inputs"])), found["is_task"]
-            reply = normalize_name(found["reply"])
+            reply, merges = normalize_name(found["reply"]), found.get("merges_spellings")
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             return None  # `rows` reports any damage
         is_task = is_task if isinstance(is_task, bool) else None
-        return Columns(inputs, reply, is_task) if inputs and reply else None
+        merges = merges if isinstance(merges, bool) else None
+        return Columns(inputs, reply, is_task, merges) if inputs and reply else None
 
     def _all_rows(self) -> Iterator[Row]:
         file, unit, date, saved = self.name, LINE, None, None

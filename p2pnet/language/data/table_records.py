@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
+from p2pnet.base.command_advice import UnclearSpellingsError
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.data.column_selection import ALL_COLUMNS, Selection
+from p2pnet.data.label_spellings import separate_labels_text
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.learned_tables import TableKey, same_table
 from p2pnet.data.references import Reference
@@ -30,7 +33,9 @@ from p2pnet.language.data.messages import decoded
 from p2pnet.language.data.questions import CONVERSATION_KEYS
 from p2pnet.language.data.reply_kinds import ReplyCounts
 from p2pnet.language.data.rows import Row
-from p2pnet.language.data.sources import RecordSource, StoredRecords, open_table_files
+from p2pnet.language.data.sources import RecordFiles, RecordSource, StoredRecords, open_table_files
+
+log = logging.getLogger(__name__)
 
 _AS_RECORD = Columns(("question",), "answer")
 
@@ -45,7 +50,9 @@ class TableRecords(RecordSource):
         first = _first_rows(table, choice, remembered)
         known = table_for(table.name, columns_in(first), choice, remembered)
         chosen = choose_columns(table.name, first, choice, known)
-        self._columns = chosen._replace(is_task=choice.is_task)
+        self._columns = chosen._replace(
+            is_task=choice.is_task, merges_spellings=table.merges_spellings
+        )
         used = set(map(column_key, (*chosen.inputs, chosen.reply)))
         self.left_out = [name for name in columns_in(first) if column_key(name) not in used]
 
@@ -120,10 +127,38 @@ def table_names(sources: Sequence[RecordSource], remembered: Names = NAMELESS) -
     """The columns, labels and kind of each source; NAMELESS unless its columns were chosen.
 
     Tables with the same columns count as one, so a few more rows belong to the same task.
+
+    Raises:
+        UnclearSpellingsError: in a file, two spellings of a label are common.
     """
     tables = _read_tables(sources, remembered)
-    chosen = (source.columns() for source in sources)
-    return [tables[each.key].names(each) if each else NAMELESS for each in chosen]
+    chosen = [source.columns() for source in sources]
+    found = [tables[each.key].names(each) if each else NAMELESS for each in chosen]
+    for key, table in tables.items():
+        labelled = [
+            source
+            for source, columns, names in zip(sources, chosen, found, strict=True)
+            if columns and columns.key == key and names.classes
+        ]
+        if labelled and (unclear := table.counts.merging.unclear):
+            _report_unclear(labelled, unclear)
+    return found
+
+
+def _report_unclear(sources: Sequence[RecordSource], unclear: Sequence[tuple[str, str]]) -> None:
+    """Asks for a file's choice. In a program's rows and stored datasets, spellings stay apart."""
+    for source in sources:
+        is_file = isinstance(source, TableRecords) and isinstance(source.table, RecordFiles)
+        if is_file and (columns := source.columns()) and columns.merges_spellings is None:
+            raise UnclearSpellingsError(source.name, *unclear[0])
+    for pair in unclear:
+        log.warning("%s", separate_labels_text(*pair))
+
+
+def merged_spellings(source: RecordSource) -> dict[str, str]:
+    """The label that replaces each merged spelling, in a table that has labels."""
+    (table,) = _read_tables([source], NAMELESS).values()
+    return table.counts.merging.usual
 
 
 def unclear_tables(
@@ -146,20 +181,20 @@ class _Table:
     """The rows of all sources with the same columns, and what a model remembers of those."""
 
     def __init__(self, known: Names) -> None:
-        self._known, self._counts = known, ReplyCounts(known.classes)
+        self._known, self.counts = known, ReplyCounts(known.classes)
         self._first: list[tuple[str, str]] = []
 
-    def add(self, prompt: str, reply: str) -> None:
-        self._counts.add(prompt, reply)
+    def add(self, prompt: str, reply: str, merges: bool | None) -> None:
+        self.counts.add(prompt, reply, merges)
         if prompt and reply and len(self._first) < JUDGED_ROWS:
             self._first.append((prompt, reply))
 
     @property
     def is_unclear(self) -> bool:
-        return not self._known.reply and kind_of(self._first, self._counts) is TableKind.UNCLEAR
+        return not self._known.reply and kind_of(self._first, self.counts) is TableKind.UNCLEAR
 
     def names(self, columns: Columns) -> Names:
-        counts, is_task = self._counts, columns.is_task
+        counts, is_task = self.counts, columns.is_task
         if is_task is None:
             is_task = self._known.is_task or self._seems_task
         is_closed = is_task and (counts.is_closed or self._known.classes)
@@ -167,9 +202,9 @@ class _Table:
 
     @property
     def _seems_task(self) -> bool:
-        kind = kind_of(self._first, self._counts)
+        kind = kind_of(self._first, self.counts)
         if kind is TableKind.UNCLEAR:  # a model that knows the table has learned it as facts
-            return self._counts.is_task and not self._known.reply
+            return self.counts.is_task and not self._known.reply
         return kind is TableKind.TASK
 
 
@@ -182,5 +217,7 @@ def _read_tables(
             table = tables.setdefault(columns.key, _Table(same_table(remembered, columns.key)))
             for _, cells in islice(source.cells(), rows_max):
                 check_cancelled()
-                table.add(_AS_RECORD.prompt(cells), _AS_RECORD.answer(cells))
+                table.add(
+                    _AS_RECORD.prompt(cells), _AS_RECORD.answer(cells), columns.merges_spellings
+                )
     return tables

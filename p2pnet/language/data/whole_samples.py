@@ -34,7 +34,6 @@ _GREETING = Remark(CHANGED, "a reply before the first question is not trained on
 AS_TEXT = Remark(
     CHANGED, "the model has no chat template, so question and answer are plain paragraphs"
 )
-_RESPELLED = Remark(CHANGED, "the label is trained in its usual spelling")
 _SETTING_UNUSED = Remark(
     CHANGED, "the chat template does not use some of chat_template_kwargs, or documents"
 )
@@ -130,10 +129,10 @@ class RecordEncoder:
 
     def _respelled(self, row: Conversation) -> Conversation:
         *question, reply = row.messages
-        label = self._spellings and self._spellings.label_of(reply["content"])
-        if label in (None, reply["content"]):
+        written = reply["content"]
+        if not self._spellings or (label := self._spellings.label_of(written)) == written:
             return row
-        self._remarks[_RESPELLED] = None
+        self._remarks[Remark(CHANGED, f"the label {written!r} is read as {label!r}")] = None
         return replace(row, messages=[*question, {**reply, "content": label}])
 
     def _text(self, text: str) -> list[str]:

@@ -15,7 +15,7 @@ from p2pnet.client.withdrawals import with_withdrawals, withdrawal_table
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import reads_tokens
-from p2pnet.data.label_spellings import distinct_labels
+from p2pnet.data.label_spellings import has_several_spellings
 from p2pnet.data.labels import Names
 from p2pnet.data.mixtures import MIXED_MAX, weighted_rows
 from p2pnet.data.stored_records import holds_records
@@ -126,16 +126,19 @@ def _check_kind(dataset: OpenDataset, graph: CompiledGraph) -> None:
 
 
 async def mixed_tables(
-    session: Session, parts: Sequence[tuple[TrainingData, float]]
+    session: Session, parts: Sequence[tuple[TrainingData, float]], classes: Sequence[str] = ()
 ) -> TrainingData:
     """Mixes tables or arrays by weight, matching their classes and columns by name.
+
+    `classes` are the network's, whose spellings count.
 
     Raises:
         UsageError: their samples differ in shape, or only some name their classes.
     """
+    parts = [(await part.respelled(session, classes), weight) for part, weight in parts]
     found = [await part.find_names(session) for part, _ in parts]
     columns = next((names.columns for names in found if names.columns), ())
-    known = Names(distinct_labels(name for names in found for name in names.classes), columns)
+    known = Names(tuple(sorted({name for names in found for name in names.classes})), columns)
     xs: list[Array] = []
     ys: list[Array] = []
     for (part, weight), names in zip(parts, found, strict=True):
@@ -155,4 +158,5 @@ async def mixed_tables(
     mixed = TrainingData("", Samples(np.concatenate(xs)[order], np.concatenate(ys)[order], known))
     # This becomes the stored copy's source.
     mixed.ref = " + ".join(f"{part.ref}{_weight_text(weight)}" for part, weight in parts)
+    mixed.keeps_spellings = any(has_several_spellings(names.classes) for names in found)
     return mixed

@@ -94,7 +94,7 @@ class NetworkData:
             data = await self.open(data)
             await check_sources(network.session, community, network.owner(), data, graph)
             if data.parts[0][0] is not data and not reads_tokens(graph):
-                data = await mixed_tables(network.session, data.parts)
+                data = await mixed_tables(network.session, data.parts, (await self.names()).classes)
         source = await self._aligned(data, held_out)
         if not held_out:
             source.require_all_rows()
@@ -142,6 +142,9 @@ class NetworkData:
             raise UsageError(
                 f"{network.name} predicts numbers, but the labels are text: {quoted(given.classes)}"
             )
+        if given.classes:
+            source = await source.respelled(session, (await self.names()).classes)
+            given = await source.find_names(session)
         if held_out:
             known = names.for_held_out(network.name, await self.names(), given)
         else:

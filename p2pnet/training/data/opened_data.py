@@ -63,6 +63,7 @@ class OpenedData:
         objective: see `read_for`.
         stored_id: the id of its dataset on peers, once that has been looked up.
         originals: if later samples may be variants, how many first ones are as written; else 0.
+        keeps_spellings: its classes have been told apart on purpose.
 
     Args:
         needs_labels: False if only the samples are needed.
@@ -95,6 +96,7 @@ class OpenedData:
         self.files: tuple[str, ...] = ()
         self.objective = log_pb2.Objective()
         self.originals = 0
+        self.keeps_spellings = False
         self._needs_all_rows = False
         self.stored_id = ""
         self._title = self._given  # for messages
@@ -105,6 +107,7 @@ class OpenedData:
         self._named: Reference | None = None  # if it is in files
         self._remembered: Names | None = None  # see `as_records`
         self._table: Names | None = None  # see `table_names`
+        self._notes: set[str] = set()  # that the user has been told
         if isinstance(samples, RecordSource):
             self._raw = samples
         elif samples is not None:
@@ -131,6 +134,8 @@ class OpenedData:
                 "--label and --columns, and select another file's columns after its name: "
                 "'new.csv#label=price'"
             )
+        elif parsed.choice.merges_spellings is not None:
+            raise UsageError(f"{parsed.place} is not a file: give spellings= when you register it")
         elif parsed.is_raw:
             raise UsageError(
                 f"{parsed.place} is not a file: give chat_template=no when you register it"
@@ -282,7 +287,11 @@ class OpenedData:
             self.as_records()
 
     async def table_names(self, session: Session) -> Names:
-        """The columns and labels that a language model learns, and whether it is all tasks."""
+        """The columns and labels that a language model learns, and whether it is all tasks.
+
+        Raises:
+            UnclearSpellingsError: in a file, two spellings of a label are common.
+        """
         parts = [part for part, _ in self.parts]
         if any(part._table is None for part in parts):
             await self._locate_records(session)
@@ -302,7 +311,12 @@ class OpenedData:
         unclear = await cancellable(table_records.unclear_tables, self.records, known)
         for part, _ in self.parts:
             if part._raw in unclear:
-                raise UnclearTaskError(re.split(r"[#\[]", part._given)[0] if part._named else "")
+                raise UnclearTaskError(part._place)
+
+    @property
+    def _place(self) -> str:
+        """Its file as the user has named it; "" for other data."""
+        return re.split(r"[#\[]", self._given)[0] if self._named else ""
 
     @property
     def _is_task(self) -> bool:

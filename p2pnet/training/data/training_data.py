@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.withdrawals import withdrawals
 from p2pnet.data import corpora
 from p2pnet.data.arrays import Samples
+from p2pnet.data.class_spellings import with_merged_classes
 from p2pnet.data.corpus_files import Corpus, TextInMemory
 from p2pnet.data.fitting import (
     check_learnable,
@@ -31,6 +33,7 @@ from p2pnet.data.fitting import (
     sequences,
 )
 from p2pnet.data.images import ImageFolder
+from p2pnet.data.label_spellings import has_several_spellings
 from p2pnet.data.labels import Names, remap_labels, reorder_columns
 from p2pnet.data.mixtures import NoSamplesError, mix
 from p2pnet.data.references import sources_of
@@ -364,6 +367,32 @@ class TrainingData(OpenedData):
                 return (await datasets.download(session, dataset, holders, range(1))).names
         return self.names
 
+    async def respelled(self, session: Session, known: Sequence[str] = ()) -> TrainingData:
+        """Returns the same data with its classes' rare spellings merged, and tells the user.
+
+        Args:
+            known: a network's classes.
+
+        Raises:
+            UnclearSpellingsError: in a file, two spellings of a label are common.
+        """
+        classes = (await self.find_names(session)).classes
+        was_asked = self._is_stored and has_several_spellings(classes)  # when it was registered
+        if self.keeps_spellings or was_asked or isinstance(self._raw, ImageFolder):
+            return self
+        if {*classes} <= {*known} or not has_several_spellings([*classes, *known]):
+            return self
+        given = Samples(*await self.samples(session), self.names)
+        merges = self._named.choice.merges_spellings if self._named else None
+        merged, notes = with_merged_classes(given, known, self._place, merges)
+        for note in notes:
+            if note not in self._notes:
+                self._notes.add(note)
+                log.warning("%s: %s", self._title or "the data", note)
+        found = TrainingData("", merged)
+        found.ref = self.ref
+        return self if merged is given else found
+
     async def by(self, session: Session, known: Names, whose: str) -> TrainingData:
         """Returns the same data with classes and columns numbered as in `known`.
 
@@ -450,7 +479,9 @@ class TrainingData(OpenedData):
         if self.arrays is None:
             raise UsageError(f"{self.ref!r} is neither a file, a URL nor a text")
         self._check_whole()
-        return Samples(*self.arrays, self.names), Dataset(sources=sources_of(self.ref))
+        final = await self.respelled(session)
+        x, y = await final.samples(session)
+        return Samples(x, y, final.names), Dataset(sources=sources_of(self.ref))
 
     async def upload(
         self, session: Session, owner: KeyPair, graph: CompiledGraph, *, held_out: bool = False
@@ -482,6 +513,7 @@ class TrainingData(OpenedData):
             if graph.tokenizer:  # the job's feeder has no tokenizer
                 dataset = await datasets.register(session, owner, "", x, y, self.ref)
             else:
+                self.keeps_spellings = True  # its classes are numbered as the network's
                 dataset = await self.register(session, owner, "")
         column = dataset.about.columns[0]
         length = sequence_length(graph) if holds_text(column.dtype, tuple(column.shape)) else 1

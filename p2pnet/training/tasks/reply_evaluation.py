@@ -6,6 +6,7 @@ write just those, so only the others are generated.
 
 from __future__ import annotations
 
+import logging
 import random
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -14,13 +15,15 @@ from typing import Any
 import numpy as np
 
 from p2pnet.client.inference.pack_sender import ASKED_ROWS
-from p2pnet.data.label_spellings import Spellings
+from p2pnet.data.label_spellings import Merging, merge_spellings
 from p2pnet.data.labels import Names
 from p2pnet.data.learned_tables import all_labels
 from p2pnet.data.token_samples import TokenSamples
 from p2pnet.training.quality.chat_model import in_batches
 from p2pnet.training.tasks.exact_match import differences, is_match, wilson_interval
 from p2pnet.training.tasks.task_model import Labels, TaskModel
+
+log = logging.getLogger(__name__)
 
 # A model without a task rarely has a reply word for word, so only a few short ones are generated.
 CHAT_MISTAKES_MAX, CHAT_MISTAKE_TOKENS_MAX = 16, 32
@@ -31,17 +34,22 @@ class _Tasks:
     """A model's tasks. Samples have no columns, so a row's task is known by its right reply."""
 
     def __init__(self, names: Names) -> None:
-        self._closed = {
-            each.classes: Spellings(each.classes) for each in names.tables if each.classes
-        }
+        self._closed = [each.classes for each in names.tables if each.classes]
         self._otherwise = names.classes if all(each.classes for each in names.tables) else ()
 
-    def find(self, reply: str) -> tuple[str, Labels]:
-        """A right reply as the model spells it, and the labels that it chooses among."""
-        for labels, spellings in self._closed.items():
-            if (label := spellings.label_of(reply)) is not None:
-                return label, labels
-        return reply, self._otherwise
+    def find(self, replies: Mapping[str, int]) -> dict[str, tuple[str, Labels]]:
+        """For each right reply, how the model spells it, and the labels that it chooses among."""
+        found: dict[str, tuple[str, Labels]] = {}
+        for labels in self._closed:
+            found = {label: (label, labels) for label in labels} | found
+        for labels in self._closed:
+            rows = {each: replies[each] for each in replies if each in labels or each not in found}
+            merging = merge_spellings(rows, labels)
+            usual = {reply: label for reply, label in merging.usual.items() if label in labels}
+            found |= {reply: (label, labels) for reply, label in usual.items()}
+            for note in Merging(usual, []).notes(replies):
+                log.warning("%s", note)
+        return {reply: found.get(reply, (reply, self._otherwise)) for reply in replies}
 
 
 async def score_whole_replies(
@@ -53,10 +61,12 @@ async def score_whole_replies(
         verbatim: by row, whether each token of its last reply is the likeliest.
         mistakes: how many to list.
     """
-    labels, tasks = all_labels(model.names), _Tasks(model.names)
+    labels = all_labels(model.names)
+    texts = {row: model.text(*_last_reply(samples, row)) for row in verbatim} if labels else {}
+    tasks = _Tasks(model.names).find(Counter(texts.values()))
     expected, choices = dict[int, str](), dict[int, Labels]()
-    for row in verbatim if labels else ():
-        expected[row], choices[row] = tasks.find(model.text(*_last_reply(samples, row)))
+    for row, text in texts.items():
+        expected[row], choices[row] = tasks[text]
     unknown = {row for row, among in choices.items() if among and expected[row] not in among}
     wrong = unknown | {row for row, is_right in verbatim.items() if not is_right}
     asked, is_task = sorted(wrong), model.names.is_task
