@@ -144,7 +144,7 @@ def choose_columns(
         is_remembered = choice.needs_labels and not choice.columns
         if is_remembered and (needed := _with_deciding(rows, inputs, reply)) != inputs:
             problem = f"the replies in {name} depend on a column that the model has not read before"
-            raise _unclear(name, problem, needed, reply)
+            raise unclear_columns_error(name, problem, needed, reply)
         return Columns(inputs, reply)
     problem = f"{name} has the columns {listed(present, _COLUMNS_SHOWN)}"
     if missing:
@@ -158,10 +158,15 @@ def choose_columns(
         raise UsageError(
             f"{problem}: name the input with --columns, and the reply, if it has one, with --label"
         )
-    raise _unclear(name, problem, guess.inputs, guess.reply if choice.needs_labels else "")
+    raise unclear_columns_error(
+        name, problem, guess.inputs, guess.reply if choice.needs_labels else ""
+    )
 
 
-def _unclear(name: str, problem: str, inputs: Sequence[str], reply: str) -> UnclearColumnsError:
+def unclear_columns_error(
+    name: str, problem: str, inputs: Sequence[str], reply: str
+) -> UnclearColumnsError:
+    """The error that suggests these columns for the data `name`."""
     if name == PROGRAM_DATA:
         in_python = f"columns={list(inputs)!r}" + (f", label={reply!r}" if reply else "")
     else:

@@ -27,6 +27,7 @@ from typing import IO, Any, cast
 
 import numpy as np
 
+from p2pnet.base.command_advice import UnclearColumnsError
 from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
 from p2pnet.client import datasets
@@ -61,6 +62,7 @@ from p2pnet.language.data.rows import (
 )
 from p2pnet.language.data.unread_inputs import with_all_inputs
 from p2pnet.language.data.unread_keys import without_unread
+from p2pnet.language.data.untrained_labels import check_label_is_trained
 from p2pnet.net.object_store import path_of
 from p2pnet.records import earlier_formats
 from p2pnet.records.datasets import RECORD_ROW_BYTES, OpenDataset
@@ -99,10 +101,12 @@ class RecordSource(ABC):
     def _all_rows(self) -> Iterator[Row]: ...
 
     def rows(self) -> Iterator[Row]:
-        """Yields the records. Raises UsageError if there are none."""
+        """Yields the records. Raises UsageError if there are none, or if a label would be lost."""
         is_empty = True
         for row in without_class_labels(self._all_rows):
             is_empty = False
+            if not isinstance(self, StoredRecords):  # whose columns cannot be chosen any more
+                check_label_is_trained(self.name, row)
             yield _as_raw(row) if self.is_raw else row
         if is_empty:
             raise UsageError(f"{self.name} is empty: it needs lines with {NEEDED_KEYS}")
@@ -227,6 +231,9 @@ class RecordFiles(RecordSource):
         for number, row in enumerate(islice(self._all_rows(), _ROWS_CHECKED)):
             try:
                 _check(row, for_windows=True)  # the model may not read the other keys
+                check_label_is_trained(self.name, row)
+            except UnclearColumnsError as error:
+                raise ColumnsError(str(error)) from None
             except UsageError as error:
                 if not number and _is_table_row(decoded(row.text)):
                     raise ColumnsError(str(error)) from None

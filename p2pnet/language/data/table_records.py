@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
-from p2pnet.base.command_advice import UnclearSpellingsError
+from p2pnet.base.command_advice import UnclearColumnsError, UnclearSpellingsError
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.data.column_selection import ALL_COLUMNS, Selection
 from p2pnet.data.label_spellings import separate_labels_text
@@ -105,7 +105,10 @@ def has_columns(source: RecordSource) -> bool:
     """Whether `with_remembered` could read some records differently."""
     if isinstance(source, StoredRecords):
         return False
-    first = decoded(next(source.rows()).text)
+    try:
+        first = decoded(next(source.rows()).text)
+    except UnclearColumnsError:
+        return True
     keys = set(map(column_key, first)) if isinstance(first, dict) else set()
     return len(keys) > 1 and keys.isdisjoint(CONVERSATION_KEYS)
 

@@ -12,7 +12,7 @@ from p2pnet.data.label_spellings import Spellings
 from p2pnet.errors import TooLongError, UsageError
 from p2pnet.language.data.columns import REPLY_NAMES
 from p2pnet.language.data.messages import SkippedError
-from p2pnet.language.data.questions import NO_QUESTION
+from p2pnet.language.data.questions import NO_QUESTION, PROMPT_KEYS
 from p2pnet.language.data.records import (
     Conversation,
     OtherObjectiveError,
@@ -111,14 +111,22 @@ class RecordEncoder:
             )
         if isinstance(record, str):
             if label := next((key for key in unused if key in REPLY_NAMES), None):
-                why = f"only the text is learned: for its {label}, add --columns text --label "
-                self._remarks[Remark(CHANGED, why + shlex.quote(label))] = None
+                self._report_untrained(label, unused)
             return self._text(record)
         if not isinstance(record, Pair):
             return self._conversation(self._respelled(record))
         if self._takes_template(record):
             return self._conversation(record.as_conversation())
         return self._pair(record)
+
+    def _report_untrained(self, label: str, unused: Sequence[str]) -> None:
+        """`check_label_is_trained` passes rows for a reward, and those that are stored already."""
+        if (prompt := next((key for key in unused if key in PROMPT_KEYS), None)) is not None:
+            raise UsageError(
+                f"its {label} would not be trained: add --columns {prompt},text --label {label}"
+            )
+        why = f"only the text is learned: for its {label}, register the file with --columns text "
+        self._remarks[Remark(CHANGED, f"{why}--label {shlex.quote(label)}")] = None
 
     def _takes_template(self, pair: Pair) -> bool:
         """Whether it is a question to a chat model. Special tokens show an applied template."""

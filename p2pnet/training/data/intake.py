@@ -20,7 +20,8 @@ from p2pnet.data.column_selection import Selection
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.data.references import with_choice
 from p2pnet.errors import UsageError
-from p2pnet.language.data.sources import dataset_records, program_rows
+from p2pnet.language.data.columns import Columns
+from p2pnet.language.data.sources import RecordSource, dataset_records, program_rows
 from p2pnet.language.data.table_records import TableRecords
 from p2pnet.training.batches import inputs_by_name
 from p2pnet.training.data.network_data import NetworkData
@@ -181,8 +182,18 @@ def _is_samples_and_targets(given: Any) -> bool:
 
 
 async def _table(rows: Any, choice: Selection, max_length: int | None) -> TrainingData:
-    records = await asyncio.to_thread(TableRecords, program_rows(rows), choice)
+    records = await asyncio.to_thread(_chosen_records, program_rows(rows), choice)
     return TrainingData("the data", records, max_length=max_length)
+
+
+def _chosen_records(table: RecordSource, choice: Selection) -> RecordSource:
+    """As in a file, one column without a label is plain text."""
+    if len(choice.columns) == 1 and not choice.label and choice.is_task is None:
+        column = Columns(choice.columns)
+        texts = [column.prompt(cells) for _, cells in table.cells()]
+        if any(texts):
+            return program_rows([{"text": text} for text in texts])
+    return TableRecords(table, choice)
 
 
 async def _hugging_face(

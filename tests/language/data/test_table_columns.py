@@ -22,8 +22,14 @@ from p2pnet.errors import UsageError
 from p2pnet.language.data.messages import SkippedError
 from p2pnet.language.data.records import fields_of, parse_record
 from p2pnet.language.data.sources import ProgramRecords, RecordSource, open_records
-from p2pnet.language.data.table_records import TableRecords, open_table, table_names
+from p2pnet.language.data.table_records import (
+    TableRecords,
+    open_table,
+    table_names,
+    with_remembered,
+)
 from p2pnet.language.data.unread_keys import without_unread
+from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.training_data import TrainingData
 
 FORM = [
@@ -193,3 +199,32 @@ def test_a_raw_file_is_stored_as_raw(tmp_path: Path) -> None:
     source = open_records(parse_reference(f"{tmp_path}/a.csv#chat_template=no"))
     line = source.stored()[0].x.tobytes().splitlines()[1]
     assert json.loads(line)[1]["chat_template"] is False
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet", "json", "jsonl"])
+@pytest.mark.parametrize(("key", "label"), [("label", "fee"), ("Label", 1), ("category", "fee")])
+def test_a_text_is_never_read_without_its_label(
+    tmp_path: Path, kind: str, key: str, label: Any
+) -> None:
+    file = save(tmp_path / f"a.{kind}", [{"text": "My card is late", key: label}])
+    with pytest.raises(UnclearColumnsError, match=f"--columns text --label {key}"):
+        TrainingData(file).as_records()
+    with pytest.raises(UsageError, match=f"--columns text --label {key}"):
+        TrainingData(file).about()
+    (data := TrainingData(file)).as_records(Names((), ("text",), key))
+    assert pairs(data.records[0]) == [("My card is late", str(label))]
+
+
+def test_a_label_is_found_in_any_row(tmp_path: Path) -> None:
+    rows = [{"text": "a", "label": None, "url": "b"}] * 150 + [{"text": "c", "label": "d"}]
+    with pytest.raises(UnclearColumnsError, match="line 151, has a text and its label"):
+        TrainingData(save(tmp_path / "a.jsonl", rows)).about()
+
+
+async def test_a_programs_text_is_read_without_its_label_only_on_request() -> None:
+    rows = [{"text": "My card is late", "label": "fee"}]
+    with pytest.raises(UnclearColumnsError, match=r"columns=\['text'\], label='label'"):
+        ProgramRecords(rows).stored()
+    remembered = with_remembered(ProgramRecords(rows), Names((), ("text",), "label"))
+    assert pairs(remembered) == [("My card is late", "fee")]
+    assert pairs((await recognize(rows, columns="text")).records[0]) == [("My card is late",)]
