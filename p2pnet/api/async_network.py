@@ -21,7 +21,13 @@ from p2pnet.base.output_files import check_output
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported, signature_path
 from p2pnet.errors import UsageError
-from p2pnet.graph.adapters import adapted_modules, adapted_modules_text, adapter_name, has_experts
+from p2pnet.graph.adapters import (
+    adapted_modules,
+    adapted_modules_text,
+    adapter_name,
+    adapters_of,
+    has_experts,
+)
 from p2pnet.training.continuation import (
     adapter_to_continue,
     check_resumable,
@@ -34,6 +40,7 @@ from p2pnet.training.fine_tuning import (
     USUAL_ADAPTER,
     BaseModel,
     FineTuning,
+    require_recipe,
     resolve,
     starting_model,
 )
@@ -96,6 +103,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
 
         Raises:
             SpecError, UsageError: the settings or the data are invalid, or the swarm is too small.
+                An adapter that trains as a pipeline needs `epochs` for conversations or a task.
             RemoteError: the job has failed, for example since it has not learned its facts.
         """
         tuned, data, options = await self._prepare_fine_tuning(
@@ -160,7 +168,10 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             graph = await tuned.graph()
             modules, is_mixture = adapted_modules(graph, model.paths), has_experts(graph)
             logger.warning("%s", adapted_modules_text(graph.name, modules, is_mixture=is_mixture))
-        return tuned, source, request.options_for(await tuned.graph()) | how
+        graph = await tuned.graph()
+        if adapters_of(graph) and not (graph.rounds or request.has_epochs):
+            await require_recipe(session, graph, request, await tuned._data.open(source))
+        return tuned, source, request.options_for(graph) | how
 
     async def export(
         self,

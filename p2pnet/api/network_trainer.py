@@ -59,11 +59,11 @@ from p2pnet.training.runs import (
 from p2pnet.training.small_jobs import (
     apply_recipe,
     automatic_options,
+    check_auto,
     has_recipe,
     may_add_data,
     repeat_prompts,
     state_task,
-    warn_of_unused_auto,
 )
 from p2pnet.training.strategy_choice import strategy_of
 from p2pnet.training.subgraphs import SubgraphCalls
@@ -135,7 +135,7 @@ class NetworkTrainer(NetworkBase):
         callbacks = [FunctionCallback(on_step, on_epoch), *callbacks]
         graph = await self.graph()
         check_rehearsal(graph, terms)
-        warn_of_unused_auto(graph, terms, {**options, "epochs": epochs})
+        check_auto(graph, terms, {**options, "epochs": epochs})
         data, validation = await self._recognize(batches, options.get("validation"))
         needs_job = strategy_of(graph).hosts_read_data or terms.HasField("objective")
         if needs_job or access_of(await self.status(), graph).restricts_data:
@@ -300,7 +300,8 @@ class NetworkTrainer(NetworkBase):
                 network.session, graph, terms, epoch, network.info
             )
         set_aside = None
-        if automatic_options(options) and has_recipe(graph, terms) and await may_add_data(network):
+        wants_recipe = automatic_options(options) and has_recipe(graph, terms)
+        if wants_recipe and await may_add_data(network, epoch, terms.batch_size, options):
             job = await apply_recipe(network.session, graph, terms, epoch, options)
             epoch, set_aside = job.epoch, job.held_out
         await state_task(network.session, graph, terms, data)
@@ -377,7 +378,7 @@ class NetworkTrainer(NetworkBase):
         network, terms = self._network, jobs.terms_of(**options)
         graph = await self.graph()
         check_rehearsal(graph, terms)
-        warn_of_unused_auto(graph, terms, options)
+        check_auto(graph, terms, options)
         if after and (earlier := await with_timeout(job_to_wait_for(network, network_name(after)))):
             terms.after.CopyFrom(earlier)
         validation = options.get("validation")

@@ -78,7 +78,9 @@ async def plan_adapter(
     if not (weights or original.is_imported):
         weights = (await choose_format(session, original.graph)).weights
     model = _imported_with(original, weights, context)
-    given = request.adaptation if data is None else await resolve(session, model, request, data)
+    given = request.adaptation
+    if data is not None:
+        given = await resolve(session, model, request, data, is_plan=True)
     assert given is not None
     if known := await session.look_up(adapter_name(model.graph, given)):
         existing = from_json((await session.status(known)).graph)

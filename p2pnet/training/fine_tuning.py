@@ -7,6 +7,7 @@ job's own defaults are in `recipe`.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -23,6 +24,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import (
     Adaptation,
     adapter_name,
+    adapters_of,
     can_rehearse,
     parse_adaptation,
     usual_lr,
@@ -38,13 +40,14 @@ from p2pnet.language.data.report import PLACES_SHOWN
 from p2pnet.log.frozen import frozen_states
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.jobs import terms_of
+from p2pnet.training.recipe import Recipe
 from p2pnet.training.small_jobs import (
     AUTOMATIC,
     RECIPE_OPTIONS,
     may_be_automatic,
     recipe_for,
 )
-from p2pnet.training.task_recipe import SMALL_TASK_EPOCHS, TASK_BATCH_SIZE, task_lr
+from p2pnet.training.task_recipe import TASK_BATCH_SIZE, task_lr
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +81,11 @@ class FineTuning:
         if name and settings.name not in ("", name):
             raise UsageError("--name and --adapter give different names: leave out one")
         return cls(replace(settings, name=name or settings.name, max_length=max_length), options)
+
+    @property
+    def has_epochs(self) -> bool:
+        """Whether the user has chosen the job's length."""
+        return bool(self.options.get("epochs", AUTOMATIC) != AUTOMATIC)
 
     def options_for(self, trained: CompiledGraph) -> dict[str, Any]:
         """The options of `train` and `begin_job`: the recipe decides whatever was not given."""
@@ -153,9 +161,18 @@ async def _with_usable_name(session: Session, base: CompiledGraph, given: Adapta
 
 
 async def resolve(
-    session: Session, model: BaseModel, request: FineTuning, data: TrainingData
+    session: Session,
+    model: BaseModel,
+    request: FineTuning,
+    data: TrainingData,
+    *,
+    is_plan: bool = False,
 ) -> Adaptation:
-    """The settings of a request's adapter. One that exists keeps those that are not given."""
+    """The settings of a request's adapter. One that exists keeps those that are not given.
+
+    Raises:
+        UsageError: the data does not fit. Or its recipe cannot apply, unless this `is_plan`.
+    """
     settings, terms = request.adaptation, terms_of(**request.options)
     assert settings is not None
     settings = await _with_usable_name(session, model.graph, settings)
@@ -173,7 +190,8 @@ async def resolve(
         if settings.rounds is None and not is_preset:
             settings = replace(settings, rounds=PLANNED)
     elif any(request.options.get(name, AUTOMATIC) == AUTOMATIC for name in RECIPE_OPTIONS):
-        settings = await _with_rounds_for_recipe(session, model, settings, data)
+        may_stop = not (request.has_epochs or is_plan)
+        settings = await _with_rounds_for_recipe(session, model, settings, data, may_stop=may_stop)
     if settings.lr is None and not terms.HasField("objective"):
         settings = await _with_task_lr(session, model, settings, data)
     return settings
@@ -223,38 +241,79 @@ async def _with_room_for_rows(
 
 
 async def _with_rounds_for_recipe(
-    session: Session, model: BaseModel, given: Adaptation, data: TrainingData
+    session: Session, model: BaseModel, given: Adaptation, data: TrainingData, *, may_stop: bool
 ) -> Adaptation:
-    """Has a new adapter for conversations train in rounds, or warns that it cannot."""
+    """Has a new adapter for conversations train in rounds, or says that it cannot."""
     policy = await session.policy()
     graph = model.adapted(preset_adaptation(policy, model.graph, given))
-    if not (graph.is_packed and graph.tokenizer) or graph.rounds:
-        return given
-    is_task = (await data.table_names(session)).is_task
-    batch_size = TASK_BATCH_SIZE if is_task else mode_of(graph).default_batch_size
-    for part, _ in data.parts:  # mixing depends on the result
-        with suppress(NoSamplesError):
-            if await recipe_for(session, graph, part, batch_size) is not None:
-                break
-    else:
+    if not (recipes := await _unusable_recipes(session, graph, data)):
         return given
     is_checked = given.check not in ("", OFF)
     if given.rounds is not None or is_checked or given.replicas:
         why = "its settings make it train as a pipeline"
     else:
         in_rounds = replace(given, rounds=PLANNED)
+        batch_size = await _recipe_batch_size(session, graph, data)
         if "error" not in await model.plan(session, in_rounds, batch_size):
             return in_rounds
+        if "error" in await model.plan(session, given, batch_size):
+            return given  # creating it reports the lack of memory, with its remedies
         why = "no machine has room to train it in rounds"
-    if is_task:
+    if may_stop:
+        await _refuse_without_recipe(session, graph, data, recipes, why)
+    if (await data.table_names(session)).is_task:
         logger.warning(
-            "%s learns a task, and will no longer chat. It does not get a task's defaults, since "
-            "%s: give --epochs, such as %.0f", graph.name, why, SMALL_TASK_EPOCHS,
+            "%s learns a task, and will no longer chat. It trains only for its --epochs, without "
+            "a task's defaults, since %s", graph.name, why,
         )  # fmt: skip
         return given
     logger.warning(
-        "%s cannot rehearse, since %s. Repeating conversations makes a model forget: check the "
-        "result with `p2pnet evaluate %s --against %s`",
+        "%s cannot rehearse, and trains only for its --epochs, since %s. Repeating conversations "
+        "makes a model forget: check the result with `p2pnet evaluate %s --against %s`",
         graph.name, why, graph.name, model.graph.name,
     )  # fmt: skip
     return given
+
+
+async def require_recipe(
+    session: Session, graph: CompiledGraph, request: FineTuning, data: TrainingData
+) -> None:
+    """Raises UsageError if a job without epochs needs a recipe that its adapter cannot have."""
+    terms = terms_of(**request.options)
+    if terms.HasField("objective") or terms.HasField("rehearsal"):
+        return
+    recipes = await _unusable_recipes(session, graph, data)
+    await _refuse_without_recipe(session, graph, data, recipes, "it trains as a pipeline")
+
+
+async def _recipe_batch_size(session: Session, graph: CompiledGraph, data: TrainingData) -> int:
+    is_task = (await data.table_names(session)).is_task
+    return TASK_BATCH_SIZE if is_task else mode_of(graph).default_batch_size
+
+
+async def _unusable_recipes(
+    session: Session, graph: CompiledGraph, data: TrainingData
+) -> list[Recipe]:
+    """The recipes of the datasets that have one, if an adapter does not train in rounds."""
+    if not (graph.is_packed and graph.tokenizer and adapters_of(graph)) or graph.rounds:
+        return []
+    batch_size, found = await _recipe_batch_size(session, graph, data), []
+    for part, _ in data.parts:  # mixing depends on the result
+        with suppress(NoSamplesError):
+            if (recipe := await recipe_for(session, graph, part, batch_size)) is not None:
+                found.append(recipe)
+    return found
+
+
+async def _refuse_without_recipe(
+    session: Session, graph: CompiledGraph, data: TrainingData, recipes: list[Recipe], why: str
+) -> None:
+    """Raises UsageError, unless the recipes are only one plain epoch anyway."""
+    if not (lost := next((recipe for recipe in recipes if recipe != Recipe()), None)):
+        return
+    epochs = lost.epochs or math.ceil(max(lost.weights))
+    risk = "" if (await data.table_names(session)).is_task else ", which may make it forget"
+    raise UsageError(
+        f"{graph.name} cannot get the recipe for this data, since {why}: train an adapter in "
+        f"rounds, or choose the repetitions yourself, as by --epochs {epochs}{risk}"
+    )

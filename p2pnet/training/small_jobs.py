@@ -17,7 +17,7 @@ from p2pnet.client.session import Session
 from p2pnet.data.labels import Names
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens
-from p2pnet.errors import NotFoundError, RefusedError
+from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import GRPO
@@ -147,12 +147,16 @@ def may_be_automatic(graph: CompiledGraph, terms: log_pb2.JobBegin) -> tuple[str
     return RECIPE_OPTIONS if has_recipe(graph, terms) else ()
 
 
-def warn_of_unused_auto(
-    graph: CompiledGraph, terms: log_pb2.JobBegin, options: Mapping[str, Any]
-) -> None:
-    """Logs a warning if `AUTOMATIC` is given, but cannot apply."""
+def check_auto(graph: CompiledGraph, terms: log_pb2.JobBegin, options: Mapping[str, Any]) -> None:
+    """Reports an `AUTOMATIC` that cannot apply: by UsageError if the job then lacks its length."""
     usable = may_be_automatic(graph, terms)
-    if names := [name for name in automatic_options(options) if name not in usable]:
+    names = [name for name in automatic_options(options) if name not in usable]
+    if "epochs" in names and not terms.HasField("objective"):
+        raise UsageError(
+            f'epochs="auto" needs an adapter that trains in rounds, and {graph.name} is none: give '
+            "a number of epochs, or create such an adapter with a model's `fine_tune`"
+        )
+    if names:
         logger.warning(
             '"auto" does not apply to this job of %s, so it gets the default %s: it needs an '
             "adapter that learns conversations in rounds, which a model's `fine_tune` creates",
@@ -160,12 +164,28 @@ def warn_of_unused_auto(
         )  # fmt: skip
 
 
-async def may_add_data(network: NetworkHandle) -> bool:
-    """Whether this user may store the data that a recipe adds; logs a warning if not."""
-    access = access_of(await network.status(), await network.graph())
-    if why := access.why_dataset_denied(network.name, owner=network.owner().peer_id):
-        logger.warning("this job has no rehearsal, since the charter does not let you add its data")
-    return not why
+async def may_add_data(
+    network: NetworkHandle, data: TrainingData, batch_size: int, options: Mapping[str, Any]
+) -> bool:
+    """Whether this user may store the data that a recipe adds; logs a warning if not.
+
+    Raises:
+        UsageError: they may not, and the recipe is to repeat the data.
+    """
+    graph = await network.graph()
+    access = access_of(await network.status(), graph)
+    if not access.why_dataset_denied(network.name, owner=network.owner().peer_id):
+        return True
+    why = "the charter does not let you add its data"
+    if options.get("epochs") == AUTOMATIC:
+        recipe = await recipe_for(network.session, graph, data, batch_size)
+        if recipe not in (None, Recipe()):
+            raise UsageError(
+                f"this job cannot get its recipe, since {why}: ask a governor to start it, or "
+                "choose the repetitions yourself with --epochs"
+            )
+    logger.warning("this job has no rehearsal, since %s", why)
+    return False
 
 
 async def apply_recipe(

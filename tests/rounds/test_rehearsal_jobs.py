@@ -86,6 +86,7 @@ async def test_only_conversations_get_the_defaults(
         for network, options, message in (
             (new, {"rehearsal": 2}, "another job trains the network"),
             (pipeline, {"rehearsal": 2}, "adapter that trains in rounds"),
+            (pipeline, {"epochs": "auto"}, "give a number of epochs"),
             (new, {"rehearsal": 2, "objective": "dpo"}, "leave out it or --objective"),
             (new, {"rehearsal": 0.5}, "0 to 1024 conversations"),
         ):
@@ -111,6 +112,27 @@ async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
         assert "cannot rehearse" not in caplog.text
         made = await base.adapter(rounds="auto")
         assert (await base.adapter()).info.network_id == made.info.network_id
+
+
+async def test_a_job_that_cannot_get_its_recipe_needs_epochs(tmp_path: Path) -> None:
+    async with imported(tmp_path) as (swarm, base):
+        session, data = Owner(swarm).session, conversations(4)
+        options: dict[str, Any] = {"adapter": "r=2,rounds=0", "name": "split", "detach": True}
+        with pytest.raises(UsageError, match=r"settings make it .* --epochs 60, which may make"):
+            await base.fine_tune(data, **options)
+        assert await session.look_up("split") is None
+        request = FineTuning.parse("r=2,rounds=0")
+        assert "error" not in await plan_adapter(
+            session, "tiny", request, data=await recognize(data)
+        )
+        tuned = await base.fine_tune(data, epochs=100, **options)
+        await tuned.stop_job()
+        for again in (
+            lambda: base.fine_tune(data, **options),
+            lambda: tuned.fine_tune(data, rehearsal=0),
+        ):
+            with pytest.raises(UsageError, match="since it trains as a pipeline"):
+                await again()
 
 
 async def test_the_newest_reply_wins_in_data_that_was_read_before_the_adapter_had_rounds(
