@@ -15,7 +15,7 @@ from p2pnet.base.installation import how_to_complete
 from p2pnet.base.memory_advice import FitsWithError
 from p2pnet.errors import NotFoundError, P2PNetError, SpecError
 from p2pnet.node.torch_check import cannot_load
-from p2pnet.platforms.terminal import command_line
+from p2pnet.platforms.terminal import can_quote, command_line
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 def message_of(error: Exception) -> str:
     """What a command prints when it ends with this error."""
     if isinstance(error, UnclearColumnsError) and (words := error.corrected(sys.argv[1:])):
+        # A file's column may have any name, which a shell must not interpret.
+        unsafe = {value for value in error.flags.values() if not can_quote(value)}
+        words = ["COLUMN" if word in unsafe else word for word in words]
         return error.for_command(command_line("p2pnet", *words))
     if isinstance(error, UnclearTaskError | UnclearSpellingsError):
         return _with_both_commands(error, sys.argv[1:])

@@ -53,6 +53,11 @@ def command_line(*words: str) -> str:
         return shlex.join(words)
 
 
+def can_quote(word: str) -> bool:
+    """Whether `command_line` keeps a word as text. Windows's two shells share no escapes."""
+    return sys.platform != "win32" or not re.search(r'["`“”„]|\$[\w({?^$:]|[%!].*[%!]', word)
+
+
 def is_terminal(stream: TextIO) -> bool:
     """Like `isatty`, which on Windows is also true of NUL, the input of many scripts."""
     return stream.isatty() and _is_console(stream)
