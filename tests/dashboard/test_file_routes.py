@@ -227,3 +227,16 @@ async def test_a_start_deletes_only_a_killed_dashboards_files(
         unrelated = shutil.copytree(folder.parent, temporary / "p2pnet-other")
         async with served(tmp_path, monkeypatch):
             assert set(temporary.iterdir()) == {folder.parent, unrelated}
+
+
+def test_the_preview_asks_about_common_spellings(tmp_path: Path) -> None:
+    (file := tmp_path / "units.csv").write_text("text,unit\n" + "a,MW\nb,mW\nc,kW\n" * 3)
+
+    def preview(merges: bool | None) -> list[object]:
+        choice = Selection("unit", ("text",), is_task=True, merges_spellings=merges)
+        found = spreadsheets.preview(file, choice)
+        return [found.get("unclear_spellings"), found.get("merged")]
+
+    assert preview(None) == [("MW", "mW"), None]
+    assert preview(False) == [None, None]
+    assert preview(True) == [None, [("mW", "MW")]]

@@ -221,6 +221,7 @@ def test_a_label_is_found_in_any_row(tmp_path: Path) -> None:
         TrainingData(save(tmp_path / "a.jsonl", rows)).about()
 
 
+@pytest.mark.runs_on("asyncio")
 async def test_a_programs_text_is_read_without_its_label_only_on_request() -> None:
     rows = [{"text": "My card is late", "label": "fee"}]
     with pytest.raises(UnclearColumnsError, match=r"columns=\['text'\], label='label'"):

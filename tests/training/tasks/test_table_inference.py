@@ -101,6 +101,7 @@ async def trained_on(model, path, **tables):
         with (path / f"{name}.csv").open("w", newline="") as file:
             csv.writer(file).writerows(rows)
         choice = "#columns={}&label={}&task=yes".format(*rows[0]) if name != "faq" else ""
+        choice += "&spellings=merge" if name == "teams" else ""
         refs.append(f"{path / name}.csv{choice}")
     tuned = await model.fine_tune(refs, epochs=1, rehearsal=0, detach=True)
     await tuned.stop_job()
@@ -129,6 +130,7 @@ async def test_a_chat_model_with_a_small_table_gives_free_replies(tmp_path):
 @pytest.mark.more
 async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path, caplog):
     teams, moods, output = tmp_path / "teams.csv", tmp_path / "moods.csv", tmp_path / "out.csv"
+    merged = f"{teams}#spellings=merge"
     async with imported(tmp_path) as (_, model):
         tuned = await trained_on(model, tmp_path, teams=TEAMS, moods=MOODS)
         for source, name, labels in (
@@ -139,11 +141,11 @@ async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path, caplog)
             assert [
                 reply["text"] in labels async for reply in tuned.replies(["a"], label=name)
             ] == [True]
-            assert (await tuned.evaluate(str(source)))["classes"] == labels
-        both = await tuned.evaluate([str(teams), str(moods)])
+            assert (await tuned.evaluate(f"{source}#spellings=merge"))["classes"] == labels
+        both = await tuned.evaluate([merged, str(moods)])
         with pytest.raises(UsageError, match="--label team or --columns review --label mood"):
             await anext(tuned.replies(["a"]))
-        _, y = await tuned.samples(str(teams))
+        _, y = await tuned.samples(merged)
         assert len({tuple(row[row >= 0]) for row in y}) == 2
     assert "'team' as one of 2 labels and 'mood' as one of 2 labels" in caplog.text
     assert both["replies"]["unknown_labels"] == 0
