@@ -147,6 +147,9 @@ async def test_two_tasks_keep_their_own_labels_in_one_spelling(tmp_path, caplog)
             await anext(tuned.replies(["a"]))
         _, y = await tuned.samples(merged)
         assert len({tuple(row[row >= 0]) for row in y}) == 2
+        rows = [{"question": text, "answer": "Lost"} for text in TEXTS]
+        for count, unknown in ((1, 0), (12, 12)):  # only a rare spelling counts as the model's
+            assert (await tuned.evaluate(rows[:count]))["replies"]["unknown_labels"] == unknown
     assert "'team' as one of 2 labels and 'mood' as one of 2 labels" in caplog.text
     assert both["replies"]["unknown_labels"] == 0
     assert [sum(row[:2]) for row in both["confusion"]] == [9, 3, 0, 0]
