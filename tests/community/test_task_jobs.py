@@ -28,6 +28,7 @@ from p2pnet.training.fine_tuning import FineTuning
 from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat
 from p2pnet.training.quality.job_examples import examples_in
+from p2pnet.training.small_jobs import may_add_data
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -175,3 +176,16 @@ async def test_a_job_with_held_out_rows_is_audited_and_continued(
         assert (await tuned.audit(rows(8, "high", "low"))).is_clear
         await tuned.fine_tune(rows(1, "slack"))
         assert await tuned._data.names() == Names(("high", "low", "slack"), ("note",), "tide", True)
+
+
+async def test_a_user_who_may_add_no_data_needs_epochs(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path / "swarm", "az") as swarm:
+        club = Club(swarm, "a")
+        base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
+        await club.founder.register_data("tides", rows(8, "high", "low"), **CHOICE)
+        await club.founder.propose(add_data="tides")
+        tuned = await club.bob.network((await base.adapter()).info.network_id)
+        check = partial(may_add_data, tuned._network, TrainingData("tides"), 4)
+        with pytest.raises(UsageError, match="ask a governor to start it, or choose"):
+            await check({"epochs": "auto"})
+        assert not await check({"epochs": 2, "rehearsal": "auto"})
