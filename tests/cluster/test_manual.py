@@ -199,7 +199,7 @@ def validation_losses(done: list[tuple[Command, Result]]) -> list[float]:
 def test_the_fine_tuning_guide(reader: Reader) -> None:
     reader.names |= {"layers.29": "layers.2", "1024": str(CONTEXT)}
     done = list(replace(reader, prelude=WITHOUT_FACT_CHECK).read("language/fine_tuning.md"))
-    assert len(done) == 11
+    assert len(done) == 12
     first, *_, last = validation_losses(done)
     assert last < first
     assert (reader.folder / "facts.gguf").exists()
