@@ -105,13 +105,19 @@ def pieces(x: Array, y: Array, length: int, text_bytes: int) -> tuple[Array, Arr
 
 
 def sample_token(
-    logits: Array, rng: np.random.Generator, temperature: float, top_k: int, top_p: float = 1.0
+    logits: Array,
+    rng: np.random.Generator,
+    temperature: float,
+    top_k: int,
+    top_p: float = 1.0,
+    min_p: float = 0.0,
 ) -> int:
     """Samples the next token from the softmax of its logits [tokens], divided by the temperature.
 
     Temperature 0 picks the likeliest token. `top_k`: sample only among the k likeliest ones
     (Fan et al., ACL 2018); 0: among all. `top_p`: only among the likeliest ones that together
-    have this probability (Holtzman et al., ICLR 2020).
+    have this probability (Holtzman et al., ICLR 2020). `min_p`: only among those with at least this
+    share of the likeliest one's probability (Nguyen et al., ICLR 2025).
     """
     if temperature < _COLD or not logits.max() < np.inf:  # the softmax would be NaN
         return int(logits.argmax())
@@ -120,6 +126,9 @@ def sample_token(
     weights = np.exp(scaled - scaled.max())
     sums = np.cumsum(weights)
     count = int(np.searchsorted(sums, top_p * sums[-1])) + 1 if top_p < 1.0 else len(order)
+    if min_p:  # after top_p, as in transformers
+        weights[weights < min_p] = 0.0
+        sums = np.cumsum(weights)
     if len(logits) <= SORTED_MAX:
         return int(order[np.searchsorted(sums, rng.random() * sums[count - 1], side="right")])
     # The Gumbel-max trick gives each token its own noise. A draft model that uses the same seed

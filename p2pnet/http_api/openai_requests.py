@@ -73,7 +73,6 @@ class GenerationRequest(RequestModel):
     unsupported = {
         "moderation": [],
         # Extensions of other servers, which their clients also send here.
-        "min_p": [0],
         "typical_p": [1],
         "min_tokens": [0],
         "ignore_eos": [False],
@@ -95,10 +94,11 @@ class GenerationRequest(RequestModel):
     temperature: Annotated[float, Field(ge=0, le=2)] | None = None
     top_p: Annotated[float, Field(ge=0, le=1)] | None = None
     top_k: Annotated[int, Field(ge=-1)] | None = None  # -1 and 0: no limit
+    min_p: Annotated[float, Field(ge=0, le=1)] | None = None
     repetition: Annotated[
         float | None,
         Field(gt=0, validation_alias=AliasChoices("repetition_penalty", "repeat_penalty")),
-    ] = None  # like top_k, an extension of other servers
+    ] = None  # like top_k and min_p, an extension of other servers
     seed: int = ANY_SEED
     stop: Annotated[list[str], BeforeValidator(_texts)] = []
     presence_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
@@ -158,7 +158,8 @@ class GenerationRequest(RequestModel):
             grammar: for constrained decoding; "": none.
         """
         usual: dict[str, Any] = {
-            "temperature": self.usual, "top_p": 1.0, "top_k": 0, "repetition": 1.0, **defaults,
+            "temperature": self.usual, "top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition": 1.0,
+            **defaults,
         }  # fmt: skip
         chosen = {name: getattr(self, name) for name in usual if getattr(self, name) is not None}
         wanted = {**usual, **chosen}

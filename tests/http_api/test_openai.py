@@ -215,7 +215,7 @@ def test_neutral_values_of_unsupported_fields_are_accepted(given: dict[str, Any]
         ("chat/completions", "audio", {"voice": "ash"}),
         ("chat/completions", "functions", [{"name": "weather"}]),
         ("chat/completions", "modalities", ["text", "audio"]),
-        ("chat/completions", "min_p", 0.1),
+        ("chat/completions", "typical_p", 0.5),
         ("completions", "suffix", "the end"),
         ("completions", "best_of", 3),
     ],

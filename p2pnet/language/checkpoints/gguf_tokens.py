@@ -23,7 +23,8 @@ SPECIAL_KEYS = {
 }  # fmt: skip
 # By `Sampling`'s fields: the keys below `general.sampling`.
 SAMPLING_KEYS = {
-    "temperature": "temp", "top_p": "top_p", "top_k": "top_k", "repetition": "penalty_repeat",
+    "temperature": "temp", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p",
+    "repetition": "penalty_repeat",
 }  # fmt: skip
 _TURN_ENDS = ("eot", "eom")  # these have no variable in chat templates
 _SPACE = "\u2581"

@@ -72,6 +72,8 @@ def vocabulary_of(files: Mapping[str, str], architecture: str, rows: int, name: 
         values["merges"] = [" ".join(merge) for merge in merges]
     ends = dict.fromkeys([*unlisted_ends(files, tokenizer), *sorted(tokenizer.ends)])
     values |= _special_ids(model, special, [id for id in ends if id < rows], rows)
+    if suppressed := [id for id in tokenizer.suppressed if id < rows]:
+        values["suppress_tokens"] = suppressed
     found = {f"tokenizer.ggml.{key}": value for key, value in values.items()} | _templates(files)
     try:
         again = PretrainedTokenizer(tokenizer_files(found.get, embeds=False))

@@ -29,7 +29,7 @@ from p2pnet.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 logger = logging.getLogger(__name__)
 
 _PARAMETERS = {
-    "temperature": "temperature", "top_p": "top_p", "top_k": "top_k",
+    "temperature": "temperature", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p",
     "repetition": "repeat_penalty",
 }  # fmt: skip
 _NO_PENALTY = {"repetition": 1.0}  # as in transformers; Ollama's default is 1.1

@@ -10,7 +10,7 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -202,16 +202,17 @@ class TextGenerator:
         if not endless:
             self.check_length(prompt)
         window = np.array(prompt, np.int64)
-        sampler = Sampler(sampling, window.tolist(), matcher)
+        suppressed = self.tokenizer.suppressed
+        sampler = Sampler(replace(sampling, suppressed=suppressed), window.tolist(), matcher)
         # Request all logits only if needed: a large vocabulary takes long to transfer.
         if not self._together or sampling.bias or matcher:
             choice = ALL_LOGITS
         elif top_logprobs is None:
-            choice = TopLogits(top_k=_effective_top_k(sampling))
+            choice = TopLogits(top_k=_effective_top_k(sampling) + len(suppressed))
         elif sampling.repetition != 1.0:  # this penalty applies to logits, not logprobs
             choice = ALL_LOGITS
         else:
-            choice = TopLogits(top_logprobs=max(BATCHED_TOP_K, sampling.top_k))
+            choice = TopLogits(top_logprobs=max(BATCHED_TOP_K, sampling.top_k) + len(suppressed))
         needs_logits = sampling.bias or matcher or top_logprobs is not None
         session = self._session_for(window)
         try:

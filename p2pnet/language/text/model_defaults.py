@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any
-
-logger = logging.getLogger(__name__)
 
 MEAN, LAST, FIRST = "mean", "last", "first"
 POOLINGS = {
@@ -21,13 +18,9 @@ POOLINGS = {
     "cls": FIRST,
 }
 GENERATION_KEYS = {  # generation_config.json's keys and `Sampling`'s fields
-    "temperature": "temperature", "top_p": "top_p", "top_k": "top_k",
+    "temperature": "temperature", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p",
     "repetition_penalty": "repetition",
 }  # fmt: skip
-_UNSUPPORTED_KEYS = (
-    "min_p", "no_repeat_ngram_size", "bad_words_ids", "suppress_tokens", "begin_suppress_tokens",
-    "sequence_bias", "penalty_alpha", "forced_eos_token_id",
-)  # fmt: skip
 
 
 def sampling_defaults(given: Mapping[str, Any]) -> Mapping[str, float]:
@@ -40,14 +33,16 @@ def sampling_defaults(given: Mapping[str, Any]) -> Mapping[str, float]:
     return found | ({"temperature": 0.0} if given.get("do_sample") is False else {})
 
 
-def warn_of_unsupported(given: Mapping[str, Any]) -> None:
-    """Logs the settings of a generation config that are ignored."""
-    if ignored := [f"{key}={given[key]}" for key in _UNSUPPORTED_KEYS if given.get(key)]:
-        logger.warning(
-            "the model's generation config sets %s, which p2pnet ignores: replies may "
-            "differ from those of transformers",
-            " and ".join(ignored),
-        )
+def suppressed_tokens(given: Mapping[str, Any]) -> tuple[int, ...]:
+    """The tokens that a generation config forbids, also as bad words of one token."""
+    tokens, words = (given.get(key) for key in ("suppress_tokens", "bad_words_ids"))
+    found = list(tokens) if isinstance(tokens, list) else []
+    if isinstance(words, list):
+        ends = given.get("eos_token_id")
+        ends = ends if isinstance(ends, list) else [ends]  # transformers does not count them as bad
+        singles = [word[0] for word in words if isinstance(word, list) and len(word) == 1]
+        found += [token for token in singles if token not in ends]
+    return tuple(sorted({token for token in found if type(token) is int and 0 <= token < 2**32}))
 
 
 def pooling_of(settings: Mapping[str, Any]) -> str:

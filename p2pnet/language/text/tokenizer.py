@@ -27,7 +27,7 @@ from p2pnet.language.text.model_defaults import (
     POOLINGS,
     pooling_of,
     sampling_defaults,
-    warn_of_unsupported,
+    suppressed_tokens,
 )
 from p2pnet.language.text.reasoning import THINK, THINK_END
 from p2pnet.language.text.tool_calls import TAG, TAG_END, TAGGED, CallFormat, with_tools
@@ -47,7 +47,8 @@ class Tokenizer(ABC):
 
     Attributes:
         writes: whether the model generates text, rather than only embeddings.
-        advice: its default temperature, top_p, top_k and repetition, as fields of `Sampling`.
+        advice: its defaults for sampling, such as the temperature, as fields of `Sampling`.
+        suppressed: the tokens that it never generates.
         draft_model: the name of its draft model's network, or "".
         pooling: how token embeddings are pooled: MEAN, FIRST or LAST; "" if unsupported.
         delimiters: the special tokens that delimit channels in its replies, by id.
@@ -56,6 +57,7 @@ class Tokenizer(ABC):
 
     writes = True
     advice: Mapping[str, float] = {}
+    suppressed: tuple[int, ...] = ()
     draft_model = ""
     pooling = MEAN
     delimiters: Mapping[int, str] = {}
@@ -293,6 +295,7 @@ class PretrainedTokenizer(Tokenizer):
         self.pooling = POOLINGS.get(pooling_of(self._settings[POOLING]), "")
         self.writes = self._settings[CONFIG].get("model_type") not in config_json.ENCODERS
         self.advice = sampling_defaults(self._settings[GENERATION])
+        self.suppressed = suppressed_tokens(self._settings[GENERATION])
         self.draft_model = str(self._settings[GENERATION].get(DRAFT_MODEL_KEY, ""))
 
     def check(self) -> None:
@@ -309,7 +312,6 @@ class PretrainedTokenizer(Tokenizer):
                 f"{POOLING} has the pooling {pooling_of(self._settings[POOLING])}: supported are "
                 "mean, cls and lasttoken. To use the model for texts only, delete that file"
             )
-        warn_of_unsupported(self._settings[GENERATION])
 
     @cached_property
     def ends(self) -> frozenset[int]:

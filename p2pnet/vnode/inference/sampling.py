@@ -19,6 +19,7 @@ from p2pnet.v1 import vnode_pb2
 TEMPERATURE_MAX = REPETITION_MAX = 100.0
 TOP_LOGPROBS_MAX = 20
 STOPS_MAX = 16
+_SUPPRESSED_LOGIT = -1e30  # finite, since a grammar may allow no other token
 _RNG_BYTES = 16  # of PCG64's state, and of its increment
 
 
@@ -31,11 +32,13 @@ class Sampling:
         temperature: 0: greedy; 1: the model's own distribution.
         top_k: sample among the k likeliest tokens; 0: among all.
         top_p: nucleus sampling: among the likeliest tokens with this total probability.
+        min_p: among the tokens with at least this share of the likeliest one's probability.
         presence, frequency: penalties subtracted from the logits of tokens already in the reply,
             once and per occurrence.
         repetition: the penalty for tokens in the prompt or reply (Keskar et al., "CTRL", 2019).
             Positive logits are divided by it and negative ones multiplied; 1: none.
         bias: the logit bias, by token.
+        suppressed: tokens that are not sampled.
         stops: stop sequences, which are not part of the reply.
         form: the grammar for constrained decoding (`constrained_decoding.py`); "": none.
     """
@@ -44,10 +47,12 @@ class Sampling:
     temperature: float = 1.0
     top_k: int = 0
     top_p: float = 1.0
+    min_p: float = 0.0
     presence: float = 0.0
     frequency: float = 0.0
     repetition: float = 1.0
     bias: Mapping[int, float] = field(default_factory=dict)
+    suppressed: Sequence[int] = ()
     stops: Sequence[str] = ()
     form: str = ""
     seed: int = 0
@@ -60,6 +65,8 @@ class Sampling:
             raise UsageError("the temperature must be 0 to 100, and top-k 0 (all) or more")
         if not 0.0 < self.top_p <= 1.0:
             raise UsageError(f"top_p must be above 0 and at most 1, not {self.top_p}")
+        if not 0.0 <= self.min_p <= 1.0:
+            raise UsageError(f"min_p must be 0 to 1, not {self.min_p}")
         if not (abs(self.presence) <= 2.0 and abs(self.frequency) <= 2.0):
             raise UsageError("presence and frequency penalties must be -2 to 2")
         if not 0.0 < self.repetition <= REPETITION_MAX:
@@ -97,6 +104,7 @@ class Sampler:
         self._rng = np.random.Generator(self._bit_generator)
         self._counts: dict[int, int] = {}  # by token in the reply
         self._seen = {int(token) for token in prompt} if sampling.repetition != 1.0 else set()
+        self._suppressed = np.array(sampling.suppressed, np.int64)
 
     def copy(self) -> Sampler:
         """A copy in the same state, without the grammar."""
@@ -113,7 +121,8 @@ class Sampler:
             top_k=min(params.top_k, 2**31), top_p=params.top_p, presence=params.presence,
             frequency=params.frequency, repetition=params.repetition,
             rng_state=state["state"].to_bytes(_RNG_BYTES) + state["inc"].to_bytes(_RNG_BYTES),
-            seen=self._seen, token_counts=self._counts,
+            seen=self._seen, token_counts=self._counts, min_p=params.min_p,
+            suppressed=params.suppressed,
         )  # fmt: skip
 
     @staticmethod
@@ -122,12 +131,12 @@ class Sampler:
         sampling = Sampling(
             tokens=proto.tokens, temperature=proto.temperature, top_k=proto.top_k,
             top_p=proto.top_p, presence=proto.presence, frequency=proto.frequency,
-            repetition=proto.repetition,
+            repetition=proto.repetition, min_p=proto.min_p, suppressed=tuple(proto.suppressed),
         )  # fmt: skip
         sampling.check()
         if len(proto.rng_state) != 2 * _RNG_BYTES or not proto.rng_state[-1] % 2:
             raise UsageError("the sampler's random state is not a PCG64 state")
-        if max(map(len, (proto.stop_tokens, proto.seen))) > vocab_size or any(
+        if max(map(len, (proto.stop_tokens, proto.seen, proto.suppressed))) > vocab_size or any(
             token >= vocab_size for token in proto.token_counts
         ):
             raise UsageError(
@@ -148,7 +157,7 @@ class Sampler:
             self._bit_generator.advance(1)
             return self._record(int(logits))
         params = self._sampling
-        if params.bias or self._counts or self._seen:
+        if params.bias or params.suppressed or self._counts or self._seen:
             logits = logits.copy()
             seen = np.array([token for token in self._seen if token < len(logits)], np.int64)
             factors = np.where(logits[seen] < 0, params.repetition, 1 / params.repetition)
@@ -158,10 +167,13 @@ class Sampler:
                     logits[token] += added
             for token, times in self._counts.items():
                 logits[token] -= params.presence + times * params.frequency
+            logits[self._suppressed[self._suppressed < len(logits)]] = _SUPPRESSED_LOGIT
         if self._matcher:
             logits = self._matcher.allowed(logits)
         return self._record(
-            sample_token(logits, self._rng, params.temperature, params.top_k, params.top_p)
+            sample_token(
+                logits, self._rng, params.temperature, params.top_k, params.top_p, params.min_p
+            )
         )
 
     def _record(self, token: int) -> int:

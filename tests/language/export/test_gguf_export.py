@@ -178,18 +178,21 @@ def test_the_name_says_phi3_only_for_its_tokenizer(is_phi3: bool, name: str, wan
 def test_the_file_has_sampling_defaults_and_all_end_tokens(tmp_path: Path) -> None:
     model = checkpoint(tmp_path / "model", *FAMILIES["llama"])
     given = {"temperature": 1, "top_k": 20, "repetition_penalty": 1.1, "eos_token_id": [0, 2, 3]}
+    given |= {"min_p": 0.5, "suppress_tokens": [7, 9]}
     (model / "generation_config.json").write_text(json.dumps(given))
     fields = gguf.GGUFReader(file := as_gguf(model)).fields
     sampling = {key: repr(fields[key].contents())[:3] for key in fields if "sampling" in key}
     assert sampling == {
         "general.sampling.temp": "1.0",
         "general.sampling.top_k": "20",
+        "general.sampling.min_p": "0.5",
         "general.sampling.penalty_repeat": "1.1",
     }
     assert fields["tokenizer.ggml.eot_token_id"].contents() == 5  # the template's </a>
     assert fields["tokenizer.ggml.eos_token_ids"].contents() == [5, 0, 2, 3]
     again = PretrainedTokenizer(open_checkpoint(file).files)
-    assert again.advice == {"temperature": 1, "top_k": 20, "repetition": 1.1}
+    assert again.advice == {"temperature": 1, "top_k": 20, "min_p": 0.5, "repetition": 1.1}
+    assert again.suppressed == (7, 9)
     assert again.ends == {0, 2, 3, 5}
 
 
