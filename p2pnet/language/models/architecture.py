@@ -164,9 +164,8 @@ class NetworkBuilder:
 
     def spec(self, longest: int, context: int, *, whole: bool = False) -> dict[str, Any]:
         """The spec of the frozen model. With `whole`, prefill is not chunked."""
-        if context > longest:
-            raise SpecError(f"the model takes texts of up to {longest} tokens, not {context}")
-        chunk = (context or longest) if whole else min(PREFILL_CHUNK_TOKENS, longest)
+        self._check_context(longest, context)
+        chunk = (context or longest) if whole else min(PREFILL_CHUNK_TOKENS, max(longest, context))
         return {
             "inputs": {"tokens": {"shape": [chunk], "dtype": "int64"}},
             "nodes": self.nodes,
@@ -176,3 +175,18 @@ class NetworkBuilder:
             "context": context or longest,
             "batch_max": 1,
         }
+
+    def _check_context(self, longest: int, context: int) -> None:
+        """YaRN extends the context, though model cards leave max_position_embeddings as it is."""
+        for layer in (node["config"] for node in self.nodes):
+            if layer.get("rope", "").startswith("yarn"):
+                factor, original = layer["rope_scaling"][:2]
+                longest = max(longest, factor * original)
+        if context <= longest:
+            return
+        advice = "use a smaller --context"
+        if not any(node["type"] == "PositionalEmbedding" for node in self.nodes):
+            advice += ", or raise max_position_embeddings in config.json if the model can take more"
+        raise SpecError(
+            f"the model takes texts of up to {int(longest)} tokens, not {context}: {advice}"
+        )
