@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 # By model type; the first of several architectures is the one without a vision model.
 _ARCHITECTURES = {known.model_type: name for name, known in reversed(ARCHITECTURES.items())} | {
     "mistral": "llama",
+    "ministral": "llama",
     "granitemoehybrid": "granite",
 }
 _WINDOWED = ("gemma3", "gemma4", "gpt-oss")  # llama.cpp ignores the others' sliding windows

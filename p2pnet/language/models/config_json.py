@@ -35,6 +35,10 @@ def _sizes(
     }  # fmt: skip
 
 
+_MISTRAL = {
+    **_sizes(32_000, 4096, 14_336, 32, 32, 131_072), "num_key_value_heads": 8,
+    "sliding_window": 4096,
+}  # fmt: skip
 _QWEN = {"num_key_value_heads": 32, "sliding_window": 4096, "max_window_layers": 28}
 _QWEN35 = {
     "num_key_value_heads": 4, "head_dim": 256,
@@ -61,10 +65,8 @@ _BERT = {
 # transformers' defaults, which it omits when it writes a config.json.
 DEFAULTS: dict[str, dict[str, Any]] = {
     "llama": _sizes(32_000, 4096, 11_008, 32, 32, 2048),
-    "mistral": {
-        **_sizes(32_000, 4096, 14_336, 32, 32, 131_072), "num_key_value_heads": 8,
-        "sliding_window": 4096,
-    },
+    "mistral": _MISTRAL,
+    "ministral": _MISTRAL,
     "ministral3": {
         **_sizes(131_072, 4096, 14_336, 34, 32, 262_144), "num_key_value_heads": 8,
         "head_dim": 128, "rms_norm_eps": 1e-5, "rope_parameters": {
@@ -153,6 +155,7 @@ ENCODERS = ("bert", "roberta", "xlm-roberta", "mpnet")  # these embed and cannot
 CAUSAL_LM_CLASSES = {
     "llama": "LlamaForCausalLM",
     "mistral": "MistralForCausalLM",
+    "ministral": "MinistralForCausalLM",
     "ministral3": "Ministral3ForCausalLM",
     "granite": "GraniteForCausalLM",
     "granitemoehybrid": "GraniteMoeHybridForCausalLM",
@@ -170,7 +173,7 @@ CAUSAL_LM_CLASSES = {
     "gemma4_unified_text": "Gemma4UnifiedForCausalLM",
     "gpt2": "GPT2LMHeadModel",
 }
-_ALIASES = {
+ALIASES = {
     "n_embd": "hidden_size", "n_head": "num_attention_heads", "n_layer": "num_hidden_layers",
     "n_positions": "max_position_embeddings", "num_experts": "num_local_experts",
 }  # fmt: skip
@@ -185,7 +188,7 @@ class Config:
 
     def get(self, key: str, default: Any = None) -> Any:
         """A value; `default` if it is null, or missing without a default in transformers."""
-        name = key if key in self.given else _ALIASES.get(key, key)
+        name = key if key in self.given else ALIASES.get(key, key)
         value = self.given[name] if name in self.given else DEFAULTS[self.family].get(key)
         return default if value is None else value
 

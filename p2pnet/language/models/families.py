@@ -26,7 +26,8 @@ FINE_TUNING_LR = 1e-4
 TRAINED_BATCH_MAX = 8  # sequences, unless they are packed: their logits need much memory
 
 FAMILIES: dict[str, Callable[[Config, int], Design]] = {
-    **dict.fromkeys(("llama", "mistral", "ministral3", "gpt_oss", "smollm3", "phi3"), llama),
+    **dict.fromkeys(("llama", "gpt_oss", "smollm3", "phi3"), llama),
+    **dict.fromkeys(("mistral", "ministral", "ministral3"), llama),
     **dict.fromkeys(("qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_5_moe_text"), llama),
     "gemma3_text": gemma3,
     "gemma4_text": gemma4,
@@ -66,6 +67,8 @@ def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
 def _as_causal_lm(config: Config) -> dict[str, Any]:
     """Presents a Qwen-VL's text model as Qwen, since transformers has no causal-LM class for it."""
     found = {**config.given, **{key: config.get(key) for key in DEFAULTS[config.family]}}
+    if "norm_topk_prob" in found:  # a constant in Qwen3-VL
+        found["norm_topk_prob"] = True
     for name in ("rope_scaling", "rope_parameters"):
         if given := config.mapping(name):
             found[name] = {

@@ -80,7 +80,7 @@ def _mixers(
     heads, kv_heads = _heads(config)
     # The other families have no such setting, and transformers ignores it there.
     bias = config.family == "qwen2" or (
-        config.family not in ("mistral", "ministral3", "phi3")
+        config.family not in ("mistral", "ministral", "ministral3", "phi3")
         and bool(config.get("attention_bias", False))
     )
     attention = {

@@ -134,6 +134,8 @@ def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
     if kinds is None:
         if config.family == "smollm3":
             sliding = [not rotated for rotated in rope_layers(config, layers)]
+        elif config.family == "ministral":
+            sliding = [True] * layers
         elif config.family == "gpt_oss":
             sliding = [number % 2 == 0 for number in range(layers)]
         elif config.family.startswith("gemma"):
@@ -155,7 +157,7 @@ def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
 def windows(config: Config, layers: int) -> list[dict[str, int]]:
     """Each layer's sliding-window setting."""
     window = config.get("sliding_window")
-    enabled = config.family in _ALL_SLIDING or config.get("use_sliding_window", False)
+    enabled = config.family in (*_ALL_SLIDING, "ministral") or config.get("use_sliding_window")
     if config.family == "llama" or not window or not enabled:
         return [{}] * layers
     if config.family in (*_ALL_SLIDING, "qwen3_moe"):

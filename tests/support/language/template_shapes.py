@@ -56,7 +56,7 @@ SHAPES = {
     "opened": Shape("qwen3_5_text qwen3_5_moe_text", XML, THINK),
     "bare system": Shape("qwen2 llama", BARE_SYSTEM, THINK),
     "system in first turn": Shape("gemma3_text", ALTERNATING),
-    "system in last turn": Shape("mistral", SYSTEM_IN_LAST_TURN),
+    "system in last turn": Shape("mistral ministral", SYSTEM_IN_LAST_TURN),
     "ministral": Shape("ministral3", MINISTRAL, ("[THINK]", "[/THINK]")),
     "harmony": Shape("gpt_oss", HARMONY, ("<|channel|>analysis", "<|channel|>final<|message|>")),
     "channel": Shape("gemma4_text gemma4_unified_text", GEMMA, ("<|channel>", "<channel|>")),
