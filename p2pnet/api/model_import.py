@@ -58,6 +58,7 @@ class ModelImporter(Connected):
         seed: int = 0,
         check: str = "",
         downloaded: Callable[[int, int], object] | None = None,
+        ignore: Sequence[str] = (),
     ) -> AsyncNetwork:
         """Creates a network from a published language model, and waits until it is placed.
 
@@ -90,6 +91,8 @@ class ModelImporter(Connected):
             seed: of the random weights.
             check: `off`, `auto` or `all`: what other peers verify of the training, as in a spec.
             downloaded: called with the bytes of weights downloaded so far, and the total.
+            ignore: keys of config.json or generation_config.json that p2pnet cannot apply, and
+                would refuse; `adapter_config.json` for an adapter in the model's directory.
 
         Raises:
             SpecError: the model is not supported. This is raised before anything is uploaded.
@@ -106,6 +109,7 @@ class ModelImporter(Connected):
             preview_checkpoint,
         )
         from p2pnet.language.checkpoints.model_files import TEMPLATE
+        from p2pnet.language.checkpoints.settings_check import check_settings
         from p2pnet.language.end_tokens import warn_of_missing_end, warn_of_untrained_end
         from p2pnet.language.export.provenance import Provenance
         from p2pnet.language.from_scratch import new_model
@@ -136,7 +140,7 @@ class ModelImporter(Connected):
         if rounds:
             settings["rounds"] = dict(rounds) if isinstance(rounds, Mapping) else {"steps": rounds}
         if from_scratch:
-            checkpoint: Checkpoint = await new_model(session, Path(path), tokenizer, seed)
+            checkpoint: Checkpoint = await new_model(session, Path(path), tokenizer, seed, ignore)
             train, settings["seed"] = ["*"], seed
             provenance = Provenance()
         taken = await with_timeout(session.look_up(name))
@@ -167,12 +171,15 @@ class ModelImporter(Connected):
             )
 
         if not from_scratch:
-            if taken is None and (preview := await cancellable(preview_checkpoint, Path(path))):
+            preview = None if taken else await cancellable(preview_checkpoint, Path(path), ignore)
+            if preview is not None:
                 graph, _ = compiled(preview)
                 likely = weights or (await import_fit.format_for(session, graph)).weights
                 await import_fit.check_room(session, compiled(preview, weights=likely)[0])
             found = await cancellable(checkpoint_path, Path(path), downloaded)
             checkpoint = await asyncio.to_thread(open_checkpoint, found)
+            if found.is_dir():
+                await asyncio.to_thread(check_settings, found, ignore)
             provenance = await asyncio.to_thread(Provenance.of_checkpoint, found)
         graph, plan = compiled(checkpoint, warns=True)
         if not (weights or from_scratch):

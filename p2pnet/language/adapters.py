@@ -48,7 +48,7 @@ from p2pnet.graph.swarm_defaults import default_check, inherited_access
 from p2pnet.graph.target_modules import ModulePaths, matching
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.lora_config import LoraConfig
-from p2pnet.language.checkpoints.model_files import ADAPTER_CONFIG
+from p2pnet.language.checkpoints.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from p2pnet.language.export.base_model import (
     base_model_of,
     name_for_peft,
@@ -67,7 +67,6 @@ from p2pnet.v1.log_pb2 import Inheritance
 
 logger = logging.getLogger(__name__)
 
-_WEIGHTS = "adapter_model.safetensors"
 _PEFT = "base_model.model."  # PEFT's prefix for layer names
 _MATRIX = re.compile(r"(.+)\.lora_([AB])\.weight")
 _MULTIMODAL = "model.language_model."  # the text model within a multimodal one
@@ -294,7 +293,7 @@ def write_adapter(
     texts.update(Provenance.of(files).license_files)
     with staged(directory) as temporary:
         temporary.mkdir()
-        (temporary / _WEIGHTS).write_bytes(save(tensors, {"format": "pt"}))
+        (temporary / ADAPTER_WEIGHTS).write_bytes(save(tensors, {"format": "pt"}))
         for name, text in texts.items():
             (temporary / name).parent.mkdir(exist_ok=True)
             (temporary / name).write_bytes(text.encode())
@@ -391,12 +390,13 @@ def _read(directory: Path) -> tuple[dict[str, Any], dict[str, Array]]:
 
     try:
         text = decode_text((directory / ADAPTER_CONFIG).read_bytes())
-        with safe_open(directory / _WEIGHTS, framework="pt") as file:  # numpy has no bfloat16
+        # numpy has no bfloat16
+        with safe_open(directory / ADAPTER_WEIGHTS, framework="pt") as file:
             tensors = {name: file.get_tensor(name).float().numpy() for name in file.offset_keys()}
     except (OSError, ValueError, MalformedError, SafetensorError) as error:
         raise UsageError(
             f"{directory} is not a readable adapter ({error}): it needs {ADAPTER_CONFIG} "
-            f"and {_WEIGHTS}, as peft writes them"
+            f"and {ADAPTER_WEIGHTS}, as peft writes them"
         ) from None
     return parse_object(ADAPTER_CONFIG, text), tensors
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +16,10 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.language.checkpoints import hub, model_files
 from p2pnet.language.checkpoints.gguf import GgufFile
 from p2pnet.language.checkpoints.random_weights import RandomWeights
+from p2pnet.language.checkpoints.settings_check import check_config
 from p2pnet.language.import_export import files_of
 from p2pnet.language.models.config_json import CONFIG, parse_object
+from p2pnet.language.models.config_rewrites import check_rope_keys
 from p2pnet.language.models.families import design
 from p2pnet.language.models.pretraining import pretraining_files
 from p2pnet.platforms.paths import has_separator
@@ -28,12 +30,15 @@ _TOKENIZER = "tokenizer.json"
 _DROPOUTS = ("attention_dropout", "attn_pdrop", "embd_pdrop", "resid_pdrop")
 
 
-async def new_model(session: Session, path: Path, tokenizer: str, seed: int) -> RandomWeights:
+async def new_model(
+    session: Session, path: Path, tokenizer: str, seed: int, ignored: Collection[str] = ()
+) -> RandomWeights:
     """A model with random weights.
 
     Args:
         path: a config.json, or a model whose config is used.
         tokenizer: a model or an imported network; "": the model at `path`.
+        ignored: see `check_settings`.
 
     Raises:
         UsageError: the config or the tokenizer cannot be found or read.
@@ -54,6 +59,8 @@ async def new_model(session: Session, path: Path, tokenizer: str, seed: int) -> 
             "HuggingFaceTB/SmolLM2-135M-Instruct"
         )
     model = await asyncio.to_thread(lambda: RandomWeights(pretraining_files(config, files), seed))
+    check_config(model.config, ignored)
+    check_rope_keys(model.config)
     _warn_of_differences(model.config)
     return model
 

@@ -101,7 +101,7 @@ async def test_models_jobs_releases_and_exports(
 ) -> None:
     local = Path(shutil.copytree(model, home / "tiny"))
     for name, paths in {
-        "config.json": {"_name_or_path": str(local), "vision": {"tower": f"{home}/clip"}},
+        "config.json": {"_name_or_path": str(local), "vision_config": {"tower": f"{home}/clip"}},
         "tokenizer_config.json": {"name_or_path": f"../{MARKER}/a", "vocab_file": f"{home}/v"},
     }.items():
         (local / name).write_text(json.dumps(json.loads((local / name).read_text()) | paths))

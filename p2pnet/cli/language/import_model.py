@@ -39,7 +39,7 @@ class _Steps(Integer):
 
 
 _IMPORT_SECTIONS = {
-    "The model": "--name --context --weights --chat-template --draft-model --base-model",
+    "The model": "--name --context --weights --chat-template --draft-model --base-model --ignore",
     "Training": "--train --max-length --optimizer --lr --rounds --check",
     "Pre-training": "--from-scratch --tokenizer --seed",
 }
@@ -114,6 +114,11 @@ _IMPORT_SECTIONS = {
     help="PATH is a LoRA adapter for this network, written by `p2pnet export` or PEFT.",
 )  # fmt: skip
 @option(
+    "--ignore", multiple=True, metavar="KEY", advanced=True,
+    help="Import the model although this key of its config.json or generation_config.json cannot "
+    "be applied; repeatable. `adapter_config.json` leaves out an adapter in its directory.",
+)  # fmt: skip
+@option(
     "--progress", is_flag=True, advanced=True,
     help='With --json, first print lines such as {"event": "stored", "bytes": 1, "total": 4, '
     '"share": 0.25, "seconds_left": 3.0}; for a download, "downloaded".',
@@ -138,6 +143,7 @@ def import_model(
     chat_template: Path | None,
     draft_model: str,
     base_model: str,
+    ignore: tuple[str, ...],
     progress: bool,
     orchestrator: str,
     common: CommonOptions,
@@ -171,15 +177,15 @@ def import_model(
     chosen: dict[str, Any] = {} if optimizer is None else {"type": optimizer}
     if lr is not None or (optimizer and not from_scratch):
         chosen["lr"] = FINE_TUNING_LR if lr is None else lr
-    if base_model and (context or weights or train or draft_model or orchestrator):
+    if base_model and (context or weights or train or draft_model or orchestrator or ignore):
         click.echo(
-            "p2pnet: --context, --weights, --train, --draft-model and --orchestrator have no "
-            "effect with --base-model: to change these, import the base model with them",
+            "p2pnet: --context, --weights, --train, --draft-model, --orchestrator and --ignore "
+            "have no effect with --base-model: to change these, import the base model with them",
             err=True,
         )
     downloaded = _progress_events("downloaded") if events else None
     if base_model and hub.is_name(path):
-        path = hub.download(path.as_posix(), downloaded)
+        path = hub.download(path.as_posix(), downloaded, adapter=True)
     with (
         common.connect() as client,
         ProgressBar("sending weights") as bar,
@@ -210,6 +216,7 @@ def import_model(
                 from_scratch=from_scratch,
                 tokenizer=tokenizer,
                 seed=seed,
+                ignore=ignore,
                 check=check or "",
                 **training,
             )

@@ -5,7 +5,7 @@ Tensors are read one at a time, so that a model larger than this machine's memor
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -60,9 +60,9 @@ class Preview:
     weights: str
 
 
-def preview_checkpoint(path: Path) -> Preview | None:
+def preview_checkpoint(path: Path, ignored: Collection[str] = ()) -> Preview | None:
     """Describes a model on the hub; None if the weights at `path` need no download."""
-    found = hub.preview(path.as_posix()) if hub.is_name(path.expanduser()) else None
+    found = hub.preview(path.as_posix(), ignored) if hub.is_name(path.expanduser()) else None
     if found is None:
         return None
     files, weights = found

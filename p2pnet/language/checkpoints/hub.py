@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import logging
 import re
+from collections.abc import Collection
 from pathlib import Path
 
 from p2pnet.base.tasks import check_cancelled
@@ -17,6 +18,8 @@ from p2pnet.language.checkpoints import model_files
 from p2pnet.language.checkpoints.gguf import check_headers, names_of_parts
 from p2pnet.language.checkpoints.gguf_header import Header, read_header
 from p2pnet.language.checkpoints.license_files import LICENSE_FILES_MAX, license_file_names
+from p2pnet.language.checkpoints.model_files import ADAPTER_WEIGHTS
+from p2pnet.language.checkpoints.settings_check import check_settings
 from p2pnet.language.models.config_json import CONFIG
 
 logger = logging.getLogger(__name__)
@@ -29,12 +32,13 @@ def is_name(path: Path) -> bool:
     return _NAME.fullmatch(path.as_posix()) is not None and not path.exists()
 
 
-def download(name: str, on_progress: OnProgress | None = None) -> Path:
+def download(name: str, on_progress: OnProgress | None = None, *, adapter: bool = False) -> Path:
     """Downloads a model unless it is cached; returns its directory or its GGUF file.
 
     Args:
         name: `owner/name` or `owner/name/file.gguf`, optionally followed by `@revision`.
         on_progress: called with the downloaded and total bytes of the weights.
+        adapter: download the repository's adapter, and not a model that it has too.
 
     Raises:
         UsageError: the download failed.
@@ -50,7 +54,8 @@ def download(name: str, on_progress: OnProgress | None = None) -> Path:
         path = paths[0]
     else:
         path = _download_text_files(repo, listing)
-        weights = _weight_files(repo, listing, path)
+        is_adapter = adapter and model_files.ADAPTER_CONFIG in listing.sizes
+        weights = [ADAPTER_WEIGHTS] if is_adapter else _weight_files(repo, listing, path)
     if missing := [part for part in weights if part not in listing.sizes]:
         raise UsageError(
             f"{repo.name} lacks {missing[0]}: if you are offline, connect to download it, and "
@@ -62,10 +67,10 @@ def download(name: str, on_progress: OnProgress | None = None) -> Path:
     return path
 
 
-def preview(name: str) -> tuple[dict[str, str], str] | None:
+def preview(name: str, ignored: Collection[str] = ()) -> tuple[dict[str, str], str] | None:
     """A model's text files and the likely format of its weights, if those are not cached yet.
 
-    Raises the same errors as `download`.
+    Raises the same errors as `download` and `check_settings`.
     """
     repo, file, revision = _parse(name)
     listing = hub.list_files(repo, revision)
@@ -73,7 +78,10 @@ def preview(name: str) -> tuple[dict[str, str], str] | None:
     weights = names_of_parts(file) if file else _weight_files(repo, listing, path)
     if all(repo.path(listing.commit, part).exists() for part in weights):
         return None
-    return _check_gguf(repo, listing.commit, file) if file else model_files.describe(path)
+    if file:
+        return _check_gguf(repo, listing.commit, file)
+    check_settings(path, ignored)
+    return model_files.describe(path)
 
 
 def download_text_files(name: str) -> Path:
@@ -125,16 +133,10 @@ def _weight_files(repo: Repository, listing: Listing, path: Path) -> list[str]:
     """The weights that belong to the text files in `path`, if those describe a supported model."""
     if CONFIG not in listing.sizes:
         if model_files.ADAPTER_CONFIG in listing.sizes:
-            return ["adapter_model.safetensors"]
+            return [ADAPTER_WEIGHTS]
         raise UsageError(_missing_config_advice(repo.name, listing))
     model_files.check_files(model_files.read_text_files(path))
-    names = model_files.listed_weights(path) or fnmatch.filter(listing.sizes, "*.safetensors")
-    weights = [
-        name
-        for name in sorted(names)
-        if "/" not in name  # subdirectories hold the same weights in other formats
-        if not name.startswith(model_files.IGNORED_WEIGHTS)
-    ]
+    weights = [name for name in model_files.weight_files(path, listing.sizes) if "/" not in name]
     if not weights:
         raise UsageError(
             f"{repo.name} has no weights as *.safetensors, only in formats that could run code: "

@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, SpecError, UsageError
-from p2pnet.language.models.config_json import CONFIG, SETTINGS, parse_object
-from p2pnet.language.models.families import design, text_part
+from p2pnet.language.models.config_json import CONFIG, GENERATION, SETTINGS, parse_object
+from p2pnet.language.models.config_rewrites import text_model
+from p2pnet.language.models.families import design
+from p2pnet.language.models.generation_keys import generation_config_in
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
 
 TEMPLATE = "chat_template.jinja"
 ADAPTER_CONFIG = "adapter_config.json"  # marks a directory as a LoRA adapter
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
 # The text files that are stored with the network.
 FILES = (*SETTINGS, "tokenizer.json", TEMPLATE)
 # These are read too, but not stored.
 _INDEX, _TEMPLATES = "model.safetensors.index.json", "additional_chat_templates"
 _MODULES, _PROMPTS = "modules.json", "config_sentence_transformers.json"
-TEXT_FILE_PATTERNS = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CONFIG)
-IGNORED_WEIGHTS = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
+_PROCESSOR_FILES = ("chat_template.json", "processor_config.json")
+TEXT_FILE_PATTERNS = (
+    *FILES, _INDEX, f"{_TEMPLATES}/*.jinja", *_PROCESSOR_FILES, _MODULES, _PROMPTS, ADAPTER_CONFIG,
+)  # fmt: skip
+_WEIGHTS = "model.safetensors"
+_IGNORED_WEIGHTS = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
 SMALL_FILE_BYTES_MAX = 64 << 20
-_TOKENIZER_CONFIG = "tokenizer_config.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
 
 
 def read_text_files(path: Path) -> dict[str, str]:
@@ -34,7 +41,7 @@ def read_text_files(path: Path) -> dict[str, str]:
         if (path / ADAPTER_CONFIG).exists():
             raise UsageError(f"{path} is an adapter: name its network with --base-model NETWORK")
         raise UsageError(f"{path} has no {CONFIG}: give the directory of a complete checkpoint")
-    _check_embedding(path)
+    check_embedding(path)
     return found
 
 
@@ -42,39 +49,72 @@ def read_stored_files(path: Path) -> dict[str, str]:
     """Reads those of `FILES` that a directory has, which may be only a config or a tokenizer."""
     found = {name: text for name in FILES if (text := read_text(path / name)) is not None}
     config = parse_object(CONFIG, found.get(CONFIG, "{}"))
-    if (part := text_part(config)) is not config:
+    if (part := text_model(config)) != config:
         found[CONFIG] = json.dumps(part, indent=2)
+    if GENERATION not in found and (generation := generation_config_in(config | part)):
+        found[GENERATION] = json.dumps(generation, indent=2)
+    if not templates_in(found) and (template := _processor_template(path)):
+        found[TEMPLATE] = template
     paths = sorted((path / _TEMPLATES).glob("*.jinja"))
     others = {file.stem: text for file in paths if (text := read_text(file)) is not None}
     if others:  # a network stores only `FILES`, so all templates go into one
-        settings = parse_object(_TOKENIZER_CONFIG, found.get(_TOKENIZER_CONFIG, "{}"))
+        settings = parse_object(TOKENIZER_CONFIG, found.get(TOKENIZER_CONFIG, "{}"))
         templates = {"default": found.pop(TEMPLATE, ""), **others}
         settings["chat_template"] = [
             {"name": name, "template": text} for name, text in templates.items() if text
         ]
-        found[_TOKENIZER_CONFIG] = json.dumps(settings, indent=2, ensure_ascii=False)
+        found[TOKENIZER_CONFIG] = json.dumps(settings, indent=2, ensure_ascii=False)
     return found
+
+
+def _processor_template(path: Path) -> str | None:
+    """The chat template that transformers 4 saved for a multimodal model's processor."""
+    for name in _PROCESSOR_FILES:
+        template = parse_object(name, read_text(path / name) or "{}").get("chat_template")
+        if template and isinstance(template, str):
+            return template
+    return None
+
+
+def templates_in(files: Mapping[str, str]) -> object:
+    """The chat template in a model's text files, or its list of named ones; None without any."""
+    settings = parse_object(TOKENIZER_CONFIG, files.get(TOKENIZER_CONFIG, "{}"))
+    return files.get(TEMPLATE) or settings.get("chat_template")
 
 
 def with_templates_of(files: Mapping[str, str], path: Path) -> dict[str, str]:
     """A model's text files with the chat templates of a directory, if that has other ones."""
 
     def templates(files: Mapping[str, str]) -> object:
-        settings = parse_object(_TOKENIZER_CONFIG, files.get(_TOKENIZER_CONFIG, "{}"))
+        settings = parse_object(TOKENIZER_CONFIG, files.get(TOKENIZER_CONFIG, "{}"))
         return files.get(TEMPLATE) or settings.get("chat_template")
 
     if not (found := templates(read_stored_files(path))) or found == templates(files):
         return dict(files)
-    settings = parse_object(_TOKENIZER_CONFIG, files.get(_TOKENIZER_CONFIG, "{}"))
+    settings = parse_object(TOKENIZER_CONFIG, files.get(TOKENIZER_CONFIG, "{}"))
     kept = {name: text for name, text in files.items() if name != TEMPLATE}
-    return kept | {_TOKENIZER_CONFIG: json.dumps({**settings, "chat_template": found}, indent=2)}
+    return kept | {TOKENIZER_CONFIG: json.dumps({**settings, "chat_template": found}, indent=2)}
 
 
-def listed_weights(path: Path) -> set[str]:
-    """The weight files of a sharded checkpoint, according to its index."""
+def weight_files(path: Path, present: Collection[str]) -> list[str]:
+    """The names of a checkpoint's weight files, including missing ones that its index lists.
+
+    Args:
+        path: the directory with its text files.
+        present: the names of its files, which may not be downloaded yet.
+    """
     index = read_text(path / _INDEX)
     named = parse_object("the index", index).get("weight_map") if index else None
-    return {str(file) for file in named.values()} if isinstance(named, dict) else set()
+    shards = {str(file) for file in named.values()} if isinstance(named, dict) else set()
+    if _WEIGHTS in present and _WEIGHTS not in shards:  # an earlier save may have left its index
+        return [_WEIGHTS]
+    # Some repositories duplicate the weights for other programs, also in subdirectories.
+    return sorted(shards) or sorted(
+        name
+        for name in present
+        if name.endswith(".safetensors") and "/" not in name
+        if not name.startswith(_IGNORED_WEIGHTS)
+    )
 
 
 def check_files(files: Mapping[str, str]) -> None:
@@ -83,7 +123,7 @@ def check_files(files: Mapping[str, str]) -> None:
     PretrainedTokenizer(files).check()
 
 
-def _check_embedding(path: Path) -> None:
+def check_embedding(path: Path) -> None:
     """Raises SpecError if sentence-transformers would apply steps that p2pnet lacks."""
     modules, usual = read_text(path / _MODULES), read_text(path / _PROMPTS)
     try:

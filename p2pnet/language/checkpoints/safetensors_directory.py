@@ -19,7 +19,7 @@ from p2pnet.language.checkpoints import dequantization, model_files
 from p2pnet.language.checkpoints.dequantization import FP8_SCALES, MXFP4_PARTS
 from p2pnet.language.checkpoints.row_blocks import convert_rows
 from p2pnet.language.models.architecture import Source
-from p2pnet.language.models.config_json import CONFIG, ENCODERS, parse_object
+from p2pnet.language.models.config_json import CONFIG, ENCODERS, Config, parse_object
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +29,7 @@ _PREFIXES = (
     "language_model.", "bert.", "roberta.",
 )  # fmt: skip
 _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "embeddings.word_embeddings.weight")
+_HEAD = "lm_head.weight"
 # Some checkpoints fuse all experts of a layer into one tensor, with the gate rows first.
 _EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
 _FLOATS, _FP8 = ("F64", "F32", "F16", "BF16"), ("F8_E4M3", "F8_E5M2")
@@ -50,15 +51,11 @@ class Directory:
         self.config = parse_object(CONFIG, self.files[CONFIG])
         self._files: dict[str, Any] = {}  # by tensor
         self._paths: dict[str, Path] = {}
-        listed = model_files.listed_weights(path)
-        found = sorted(path.glob("*.safetensors"))
-        if missing := sorted(listed - {file.name for file in found}):
+        present = {file.name for file in path.glob("*.safetensors")}
+        names = model_files.weight_files(path, present)
+        if missing := [name for name in names if name not in present]:
             raise UsageError(f"{path} lacks {', '.join(missing)}: download them too")
-        # Some repositories duplicate the weights for other programs.
-        listed = listed or {"model.safetensors"}
-        found = [file for file in found if file.name in listed] or [
-            file for file in found if not file.name.startswith(model_files.IGNORED_WEIGHTS)
-        ]
+        found = [path / name for name in names]
         if not found:
             for file in path.iterdir():
                 if file.suffix in (".bin", ".pt", ".pth"):
@@ -87,7 +84,7 @@ class Directory:
 
     def _has_own_head(self) -> bool:
         """Whether the LM head differs from the embedding; if so, that overrides config.json."""
-        head = self._name("lm_head.weight")
+        head = self._name(_HEAD)
         embedding = self._name("embed_tokens.weight") or self._name("wte.weight")
         if head is None or embedding is None:
             return False
@@ -95,7 +92,10 @@ class Directory:
         return not one.to(other.dtype).equal(other)
 
     def locate(self, param: str, source: Source) -> Source:
-        """Finds an expert's weights within fused tensors."""
+        """Finds a tied embedding under the head's name, and experts within fused tensors."""
+        if source.tensor.endswith(_EMBEDDINGS) and not self._name(source.tensor):
+            is_tied = Config(self.config, self.config["model_type"]).get("tie_word_embeddings")
+            return Source(_HEAD) if is_tied and self._name(_HEAD) else source
         expert = _EXPERT.fullmatch(source.tensor)
         if expert is None or self._name(source.tensor):
             return source

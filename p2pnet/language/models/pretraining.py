@@ -18,7 +18,7 @@ from p2pnet.language.models.config_json import (
     Config,
     parse_object,
 )
-from p2pnet.language.models.families import text_part
+from p2pnet.language.models.config_rewrites import text_model
 from p2pnet.language.text.tokenizer import PretrainedTokenizer
 
 PADDING_MAX = 1024  # unused tokens, with which a vocabulary is rounded up for faster products
@@ -37,7 +37,7 @@ def pretraining_files(config: Mapping[str, Any], tokenizer: Mapping[str, str]) -
     Raises:
         SpecError: the family cannot be pre-trained, or the config contradicts the tokenizer.
     """
-    config = {key: value for key, value in text_part(config).items() if key not in _NOT_INHERITED}
+    config = {key: value for key, value in text_model(config).items() if key not in _NOT_INHERITED}
     family = config.get("model_type")
     if not isinstance(family, str) or family not in CAUSAL_LM_CLASSES:
         raise SpecError(

@@ -74,11 +74,27 @@ def test_adapter_is_downloaded_without_a_model(get: Get) -> None:
     assert came == ["adapter_config.json", "adapter_model.safetensors"]
 
 
+def test_an_adapter_beside_a_model_is_refused_early_and_downloaded_alone(mock_hub: MockHub) -> None:
+    adapter = {"adapter_config.json": "{}", "adapter_model.safetensors": ""}
+    mock_hub.push("owner/name", CHECKPOINT | adapter)
+    with pytest.raises(SpecError, match="both a model and an adapter"):
+        hub.preview("owner/name")
+    assert hub.preview("owner/name", ["adapter_config.json"]) is not None
+    hub.download("owner/name", adapter=True)
+    assert [name for name in cached() if "safetensors" in name] == ["adapter_model.safetensors"]
+
+
 def test_sharded_weights_are_downloaded(get: Get) -> None:
     parts = dict.fromkeys(INDEX["weight_map"].values(), "")
-    index = {"model.safetensors.index.json": json.dumps(INDEX)}
-    _, came = get(CHECKPOINT | parts | index, "owner/name")
+    files = CHECKPOINT | parts | {"model.safetensors.index.json": json.dumps(INDEX)}
+    files["other.safetensors"] = files.pop("model.safetensors")
+    _, came = get(files, "owner/name")
     assert {name for name in came if name.endswith(".safetensors")} == set(parts)
+
+
+def test_an_index_of_deleted_shards_is_ignored(get: Get) -> None:
+    _, came = get(CHECKPOINT | {"model.safetensors.index.json": json.dumps(INDEX)}, "owner/name")
+    assert "model.safetensors" in came
 
 
 @pytest.mark.parametrize(
