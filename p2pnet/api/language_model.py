@@ -440,7 +440,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
             rounds: train in rounds (DiLoCo) of this many local steps, or `auto`, for slow links; by
                 default as this network does, and in a community `auto` unless this is 0.
             path: an adapter's directory, written by `export` or peft, to start from. It also
-                determines rank and alpha, and by default the target modules.
+                determines rank and alpha, and by default the target modules. Its tokenizer and
+                generation config, if it has any, replace this network's.
             max_length: the most tokens in a sample, for a language model; by default its context,
                 up to 2,048. Hosts reserve memory for that many.
             check: `auto` or `all` to have other hosts recompute steps, as in a spec.
@@ -457,8 +458,9 @@ class LanguageModel(NetworkInference, NetworkWeights):
             SpecError: the network has no layers to adapt, or a setting is invalid.
             UsageError: a different network has that name, or the swarm is too small.
         """
+        from p2pnet.language.adapter_tokenizer import with_tokenizer_of
         from p2pnet.language.adapters import AdapterFile, adapt
-        from p2pnet.language.checkpoints.model_files import TEMPLATE, with_templates_of
+        from p2pnet.language.checkpoints.model_files import TEMPLATE
 
         targets = parse_target_modules(target_modules)
         settings = Adaptation(
@@ -474,8 +476,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 settings = replace(
                     settings, rank=file.rank, alpha=file.alpha, target_modules=targets
                 )
-                own = await asyncio.to_thread(with_templates_of, files, Path(path))
-            own = files | {TEMPLATE: chat_template} if chat_template else own
+                own = await asyncio.to_thread(with_tokenizer_of, files, Path(path))
+            own = own | {TEMPLATE: chat_template} if chat_template else own
             if own != files:
                 graph = replace(graph, tokenizer=await self._store_files(own))
 
@@ -486,7 +488,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         return type(self)(self._client, info, None if path or chat_template else self._tokenizer)
 
     async def _store_files(self, files: Mapping[str, str]) -> str:
-        """Checks and stores text files with another chat template. Returns their dataset's id."""
+        """Checks and stores an adapter's own text files. Returns their dataset's id."""
         from p2pnet.language import import_export
         from p2pnet.language.end_tokens import warn_of_missing_end
 

@@ -82,20 +82,6 @@ def templates_in(files: Mapping[str, str]) -> object:
     return files.get(TEMPLATE) or settings.get("chat_template")
 
 
-def with_templates_of(files: Mapping[str, str], path: Path) -> dict[str, str]:
-    """A model's text files with the chat templates of a directory, if that has other ones."""
-
-    def templates(files: Mapping[str, str]) -> object:
-        settings = parse_object(TOKENIZER_CONFIG, files.get(TOKENIZER_CONFIG, "{}"))
-        return files.get(TEMPLATE) or settings.get("chat_template")
-
-    if not (found := templates(read_stored_files(path))) or found == templates(files):
-        return dict(files)
-    settings = parse_object(TOKENIZER_CONFIG, files.get(TOKENIZER_CONFIG, "{}"))
-    kept = {name: text for name, text in files.items() if name != TEMPLATE}
-    return kept | {TOKENIZER_CONFIG: json.dumps({**settings, "chat_template": found}, indent=2)}
-
-
 def weight_files(path: Path, present: Collection[str]) -> list[str]:
     """The names of a checkpoint's weight files, including missing ones that its index lists.
 
