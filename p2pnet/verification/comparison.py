@@ -15,7 +15,9 @@ measured over 30,000 VNode steps were:
     MultiheadAttention          2e-7                5.9e-3
     LayerNorm, Embedding, ...   4e-7                4.3e-3
 
-Layers without sums (ReLU, Dropout, Add, MaxPool2d) are exact, so rounding never flips a ReLU.
+Layers without sums (ReLU, Dropout, Add, MaxPool2d) are exact, so rounding never flips a ReLU
+of the catalogue. Within an operator graph it may: see `p2pnet.compute.perturbation`.
+
 Distances are Euclidean norms over all of a VNode's gradients together, because a single gradient
 may be pure rounding noise, such as that of a bias before a normalization.
 
@@ -27,10 +29,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 
+from p2pnet.compute.perturbation import TRIALS, Perturbed
+from p2pnet.errors import MalformedError
 from p2pnet.graph.attestations import (
     gradient_name,
     is_coarse,
@@ -38,10 +43,10 @@ from p2pnet.graph.attestations import (
     parse_name,
     unpack_result,
 )
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_GRAPH, OPERATOR_LOSS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.packed import training_graph
-from p2pnet.graph.settings import TARGET
 from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.attestations import DigestRecorder
@@ -53,6 +58,7 @@ TOLERANCE, COARSE_TOLERANCE = 1e-3, 8e-3
 # The cross-entropy gradient is softmax minus one, so for confident predictions it is all noise.
 LOSS_NOISE = 4e-6  # per target, whose gradient is at most about 1
 TIE_NOISE = 1.01
+PERTURBED_FACTOR = 2  # a host may have decided in several places as different trials do
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,12 +134,12 @@ def do_recompute(runner: StageRunner, task: Task, given: Mapping[str, Array]) ->
     beside.options = RunnerOptions(
         recorder=recorder, on_sums=lambda step, vnode, found: sums.update(found)
     )
-    target = graph.tensor(TARGET)
-    per_sample = 1 if task.packs or target.dtype.startswith("float") else math.prod(target.shape)
+    first = beside.stages[0].inputs[0].source
+    sizes = [len(given[output_name(each, first)]) for each in task.micro_batches(graph)]
+    samples = _batch_samples(graph, task, sizes)
     for micro_batch in task.micro_batches(graph):
         for index, stage in enumerate(beside.stages):
             inputs = [given[output_name(micro_batch, edge.source)] for edge in stage.inputs]
-            samples = task.answers // per_sample
             _, measured = beside.do_forward(index, step, micro_batch, inputs, samples, task.packs)
             if measured is not None:
                 shard = micro_batch * graph.lanes // (task.packs or graph.micro_batches)
@@ -145,6 +151,34 @@ def do_recompute(runner: StageRunner, task: Task, given: Mapping[str, Array]) ->
     return Recomputed(
         recorder.tensors, sums, {shard: combined(parts) for shard, parts in metrics.items()}
     )
+
+
+def _batch_samples(graph: CompiledGraph, task: Task, sizes: Sequence[int]) -> int:
+    """The size of the whole batch, given those of the task's micro-batches."""
+    if task.packs:
+        return task.answers
+    if len(sizes) == graph.micro_batches:  # `answers` lacks the ignored labels
+        return sum(sizes)
+    return task.answers // (math.prod(graph.target.shape) if graph.class_dim else 1)
+
+
+def perturbed_trials(graph: CompiledGraph, task: Task) -> range:
+    """The trials for `do_perturbed` that must all fail before a task counts as wrong."""
+    return range(TRIALS if graph.node(task.vnode).type in (OPERATOR_GRAPH, OPERATOR_LOSS) else 0)
+
+
+def do_perturbed(
+    runner: StageRunner, task: Task, given: Mapping[str, Array], trial: int, fingerprint: str
+) -> Recomputed | None:
+    """Like `do_recompute`, with other rounding. None if that leads to NaN or infinity."""
+    with suppress(MalformedError), Perturbed(trial, is_coarse=is_coarse(fingerprint)):
+        return do_recompute(runner, task, given)
+    return None
+
+
+def perturbed_noise(mine: Sequence[Array], perturbed: Sequence[Array]) -> float:
+    """The absolute tolerance that follows from a trial of `do_perturbed`."""
+    return PERTURBED_FACTOR * _distance(mine, perturbed)
 
 
 def is_near(
@@ -164,10 +198,7 @@ def is_within(
     if [(a.shape, a.dtype) for a in mine] != [(a.shape, a.dtype) for a in theirs]:
         return False
     size = math.sqrt(sum(_square(array) for array in mine))
-    away = math.sqrt(
-        sum(_square(np.subtract(a, b, dtype=np.float64)) for a, b in zip(mine, theirs, strict=True))
-    )
-    return away <= max(tolerance * size, noise)  # false for NaN
+    return _distance(mine, theirs) <= max(tolerance * size, noise)  # false for NaN
 
 
 def noise_of(graph: CompiledGraph, task: Task, name: str, array: Array) -> float:
@@ -186,19 +217,24 @@ def noise_of(graph: CompiledGraph, task: Task, name: str, array: Array) -> float
     return LOSS_NOISE * math.sqrt(array.size) / task.answers if is_noisy else 0.0
 
 
-def is_near_result(mine: Metrics, stated: bytes, fingerprint: str) -> bool:
+def is_near_result(mine: Metrics, stated: bytes, fingerprint: str, noise: float = 0.0) -> bool:
     """Whether a host's stated loss for a shard is close to ours; raises MalformedError."""
     loss, correct, samples = unpack_result(stated)
     tolerance = _tolerance(fingerprint)
     return (
         samples == mine.samples
-        and abs(loss - mine.loss) <= max(tolerance * abs(mine.loss), LOSS_NOISE)
+        and abs(loss - mine.loss) <= max(tolerance * abs(mine.loss), LOSS_NOISE, noise)
         and abs(correct - mine.correct) <= 1 + tolerance * samples  # rounding can flip ties
     )
 
 
 def _tolerance(fingerprint: str) -> float:
     return COARSE_TOLERANCE if is_coarse(fingerprint) else TOLERANCE
+
+
+def _distance(ones: Sequence[Array], others: Sequence[Array]) -> float:
+    pairs = zip(ones, others, strict=True)
+    return math.sqrt(sum(_square(np.subtract(a, b, dtype=np.float64)) for a, b in pairs))
 
 
 def _square(array: Array) -> float:

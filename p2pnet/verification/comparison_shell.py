@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.graph.attestations import result_name, sum_name
+from p2pnet.graph.data_parallel import Span
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import raise_refusal
 from p2pnet.hops.tensors import Array, decode, short_digest
@@ -43,6 +44,7 @@ class Comparison:
 
     def __post_init__(self) -> None:
         self._stated = dict(self.request.stated)
+        self._fetched: dict[str, Array] = {}  # the other host's results in the current task
         self._fetches = asyncio.Semaphore(FETCHES_MAX)
 
     async def wrong(self) -> list[str]:
@@ -60,42 +62,69 @@ class Comparison:
                 given = await self._fetch(
                     task.vnode, comparison.input_names(self.runner.graph, task)
                 )
-                made = await self.compute.run(comparison.do_recompute, self.runner, task, given)
-                found += await self._compare(task, made)
+                found += await self._wrong_in(task, given)
             except (MalformedError, ForgedError):
                 found.append(task.vnode)
         return found
 
-    async def _compare(self, task: comparison.Task, made: comparison.Recomputed) -> list[str]:
+    async def _wrong_in(self, task: comparison.Task, given: Mapping[str, Array]) -> list[str]:
+        runner, mine = self.runner, self.compute.fingerprint_of(self.runner.device)
+        made = await self.compute.run(comparison.do_recompute, runner, task, given)
+        self._fetched = {}
+        wrong = await self._compare(task, made, made)
+        for trial in comparison.perturbed_trials(runner.graph, task):
+            if not wrong:
+                break
+            other = await self.compute.run(
+                comparison.do_perturbed, runner, task, given, trial, mine
+            )
+            still = await self._compare(task, made, other or made)
+            wrong = [name for name in wrong if name in still]
+        return wrong
+
+    async def _compare(
+        self, task: comparison.Task, made: comparison.Recomputed, perturbed: comparison.Recomputed
+    ) -> list[str]:
+        """The host may be about as far from `made` as `perturbed` is."""
         graph, mine = self.runner.graph, self.compute.fingerprint_of(self.runner.device)
         found = []
         for shard, metrics in made.results.items():
             name = result_name(shard)
-            if not comparison.is_near_result(metrics, self._stated.get(name, b""), mine):
+            noise = comparison.PERTURBED_FACTOR * abs(perturbed.results[shard].loss - metrics.loss)
+            if not comparison.is_near_result(metrics, self._stated.get(name, b""), mine, noise):
                 found.append(name)
         for name, array in made.tensors.items():
             (theirs,) = await self._theirs(task.vnode, {name: array})
             noise = comparison.noise_of(graph, task, name, array)
+            if perturbed is not made:
+                noise += comparison.perturbed_noise([array], [perturbed.tensors[name]])
             if not comparison.is_near([array], [theirs], mine, noise):
                 found.append(name)
         for span, row in made.sums.items():
-            rows: list[dict[str, Array]] = [{}, {}]  # gradients; running statistics
-            for number, (begin, end) in enumerate(self.parts(task.vnode)):
-                kind = begin >= graph.gradient_values(task.vnode) > 0
-                rows[kind][sum_name(task.vnode, number, span)] = row[begin:end]
-            for sums in rows:
-                noises = (comparison.noise_of(graph, task, *part) for part in sums.items())
+            others = self._divided(task.vnode, span, perturbed.sums[span])
+            for sums, other in zip(self._divided(task.vnode, span, row), others, strict=True):
+                noise = math.hypot(*(comparison.noise_of(graph, task, *n) for n in sums.items()))
+                if perturbed is not made:
+                    noise += comparison.perturbed_noise([*sums.values()], [*other.values()])
                 stated = await self._theirs(task.vnode, sums)
-                if not comparison.is_near([*sums.values()], stated, mine, math.hypot(*noises)):
+                if not comparison.is_near([*sums.values()], stated, mine, noise):
                     found.append(next(iter(sums)))
         return found
+
+    def _divided(self, vnode: str, span: Span, row: Array) -> list[dict[str, Array]]:
+        """The all-reduce's parts by name: those with gradients, then with running statistics."""
+        rows: list[dict[str, Array]] = [{}, {}]
+        for number, (begin, end) in enumerate(self.parts(vnode)):
+            kind = begin >= self.runner.graph.gradient_values(vnode) > 0
+            rows[kind][sum_name(vnode, number, span)] = row[begin:end]
+        return rows
 
     async def _theirs(self, vnode: str, mine: Mapping[str, Array]) -> list[Array]:
         """The other host's tensors; those whose digests match ours are not fetched."""
         matches = await asyncio.gather(*(self._is_stated(*item) for item in mine.items()))
         other = [name for name, match in zip(mine, matches, strict=True) if not match]
-        fetched = await self._fetch(vnode, other)
-        return [fetched.get(name, array) for name, array in mine.items()]
+        self._fetched |= await self._fetch(vnode, [n for n in other if n not in self._fetched])
+        return [self._fetched.get(name, array) for name, array in mine.items()]
 
     async def _fetch(self, vnode: str, names: Sequence[str]) -> dict[str, Array]:
         fetched = await asyncio.gather(*(self._fetch_one(vnode, name) for name in names))

@@ -73,3 +73,12 @@ def test_loss_may_differ_by_rounding() -> None:
     assert is_near_result(mine, pack_result(0.5, 31, 64), FINE)
     for wrong_result in ((0.505, 30, 64), (0.5, 40, 64), (0.5, 30, 65)):
         assert not is_near_result(mine, pack_result(*wrong_result), FINE)
+
+
+def test_ignored_labels_do_not_change_the_weight_of_a_loss() -> None:
+    runner = StageRunner(small_graph(), ("loss",))
+    runner.do_make("loss", None)
+    y, scores = np.array([0, -100, 1, -100]), np.zeros((4, 3), np.float32)
+    given = {output_name(0, "out"): scores, output_name(0, TARGET): y}
+    made = do_recompute(runner, Task(1, "loss", (0,), answers=2), given)
+    assert made.tensors[gradient_name(0, "loss", 0)][0, 0] == pytest.approx((1 / 3 - 1) / 2)
