@@ -21,6 +21,7 @@ from p2pnet.data.fitting import fitted
 from p2pnet.data.packing import sample_lengths
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.graph.settings import TARGET
@@ -66,18 +67,20 @@ async def evaluate(
         parts = _score_samples(router.graph, scorer, x, y, errors, losses)
     else:
         parts = _score_batches(router, x, y, step, errors, losses)
-    found, total = log_pb2.JobScore(step=step), 0.0
+    found, total, weights = log_pb2.JobScore(step=step), 0.0, 0.0
     progress(0, len(y))
     async with aclosing(parts):
-        async for done, metrics in parts:
-            total += metrics.loss * metrics.samples
+        async for done, metrics, weight in parts:
+            total += metrics.loss * weight
+            weights += weight
             found.correct += metrics.correct
             found.answers += metrics.samples
             progress(done, len(y))
             report_progress()
-    if not found.answers:
-        raise UsageError(f"there is nothing to evaluate on: every target is {IGNORED}")
-    found.loss = total / found.answers
+    if not weights:
+        why = "has a weight of 0" if found.answers else f"is {_ignored(router.graph)}"
+        raise UsageError(f"there is nothing to evaluate on: every target {why}")
+    found.loss = total / weights
     return found
 
 
@@ -88,8 +91,8 @@ async def _score_samples(
     y: Array,
     errors: ErrorMetrics | None,
     losses: SampleLosses | None,
-) -> AsyncGenerator[tuple[int, Metrics], None]:
-    """Yields the number of samples done and the last one's metrics, which the hosts compute."""
+) -> AsyncGenerator[tuple[int, Metrics, float], None]:
+    """Yields the number of samples done, the last one's metrics, and their weight in the mean."""
     tokens = next(iter(x.values())) if isinstance(x, Mapping) else x
 
     async def score(row: int) -> tuple[int, Array, Array]:
@@ -115,7 +118,7 @@ async def _score_samples(
             loss = float(scores[:, 0].mean(dtype=np.float64))
             if losses is not None:
                 losses[row] = loss * len(actual)
-            yield row + 1, Metrics(loss, int((predicted == actual).sum()), len(actual))
+            yield row + 1, Metrics(loss, int((predicted == actual).sum()), len(actual)), len(actual)
 
 
 async def _score_batches(
@@ -125,7 +128,7 @@ async def _score_batches(
     step: int,
     errors: ErrorMetrics | None,
     losses: SampleLosses | None,
-) -> AsyncGenerator[tuple[int, Metrics], None]:
+) -> AsyncGenerator[tuple[int, Metrics, float], None]:
     """Like `_score_samples`, by batch. The hosts compute the outputs, and this machine the loss."""
     graph = router.graph
     inputs, size = inputs_by_name(graph, x), samples_per_request(graph)
@@ -149,14 +152,33 @@ async def _score_batches(
             patience = RetryBudget(f"the hosts of {graph.name}", LIMIT_S)
             output = await patience.retry(attempt, TransientError)
             arrays = [target if source == TARGET else output for source in sources]
-            _, metrics = await compute.run(runner.do_forward, 0, number + 1, 0, arrays, len(output))
-            assert metrics is not None
+            if weight := _weight_in_mean(graph, target):
+                forward = partial(runner.do_forward, 0, number + 1, 0, arrays, len(output))
+                _, metrics = await compute.run(forward)
+                assert metrics is not None
+            else:  # its loss would be 0 / 0
+                hits = (output.argmax(graph.class_dim) == target)[target != _ignored(graph)]
+                metrics = Metrics(0.0, int(hits.sum()), hits.size)
             if errors is not None:
                 errors.add(output, target)
             if losses is not None:
                 rows = map(partial(loss_of, arrays), range(len(target)))
                 losses.update(enumerate(await compute.run(list, rows), first))
-            yield first + len(target), metrics
+            yield first + len(target), metrics, weight
+
+
+def _weight_in_mean(graph: CompiledGraph, target: Array) -> float:
+    """What the loss of these targets is divided by. For classes, torch sums the labels' weights."""
+    if not graph.class_dim:
+        return len(target)
+    labels, weights = target[target != _ignored(graph)], graph.loss.config.get("weight")
+    return (
+        float(np.take(np.asarray(weights), labels, mode="clip").sum()) if weights else labels.size
+    )
+
+
+def _ignored(graph: CompiledGraph) -> int:
+    return as_int(graph.loss.config.get("ignore_index", IGNORED))
 
 
 class ErrorMetrics:

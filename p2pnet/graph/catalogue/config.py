@@ -183,18 +183,18 @@ def betas(name: str, first: float, second: float) -> Key:
     return Key(name, "two numbers of at least 0 and below 1", parse, (first, second))
 
 
-def numbers(name: str, most: int, *, any_sign: bool = False) -> Key:
-    """Up to `most` positive numbers (any numbers with `any_sign`); empty by default."""
+def numbers(name: str, most: int, *, any_sign: bool = False, or_zero: bool = False) -> Key:
+    """Up to `most` positive numbers, unless `any_sign` or `or_zero`; empty by default."""
 
     def parse(value: object) -> tuple[float, ...]:
         if not isinstance(value, list | tuple) or len(value) > most:
             raise ValueError
         parsed = tuple(map(_finite if any_sign else _non_negative, value))
-        if 0 in parsed and not any_sign:
+        if 0 in parsed and not (any_sign or or_zero):
             raise ValueError
         return parsed
 
-    which = "" if any_sign else " above 0"
+    which = "" if any_sign else " of at least 0" if or_zero else " above 0"
     return Key(name, f"a list of up to {most} numbers{which}", parse, ())
 
 

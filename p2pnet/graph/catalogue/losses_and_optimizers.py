@@ -43,7 +43,7 @@ CLASS_DIM = integer("class_dim", -1, 1, default=1, but=0)
 _MEAN = choice("reduction", "mean")
 _OF_CLASSES = (
     CLASS_DIM,
-    numbers("weight", CLASSES_MAX),  # of each class
+    numbers("weight", CLASSES_MAX, or_zero=True),  # of each class
     integer("ignore_index", -(2**31), 2**31 - 1, default=IGNORED),
 )
 
