@@ -186,6 +186,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
     ) -> Exported:
         """Writes the weights to disk, as `p2pnet export` does. Returns them, keyed like `weights`.
 
+        A file has the keys of `state_dict`, unless the model was imported.
+
         The returned dict also has the attributes `tensors` and `model_digest`. A checkpoint is
         never in memory whole: the dict has memory-mapped arrays, or none for GGUF and bfloat16.
 

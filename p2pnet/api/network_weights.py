@@ -38,6 +38,8 @@ from p2pnet.client.stored_commits import commit_to_export
 from p2pnet.compute.state import decode_state, encode_export, model_digest, weights_of
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ResourceError, UsageError
+from p2pnet.from_torch.weight_names import torch_names
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.swarm_defaults import inherited_access
 from p2pnet.hops.tensors import Array
@@ -72,8 +74,6 @@ class NetworkWeights(NetworkBase):
     async def state_dict(self, step: int | None = None) -> dict[str, Tensor]:
         """Returns the weights under torch's names, for `load_state_dict`. See `weights`."""
         import torch
-
-        from p2pnet.from_torch.models import torch_names
 
         found = torch_names(await self.graph(), await self.weights(step))
         return {name: torch.from_numpy(array) for name, array in found.items()}
@@ -117,7 +117,9 @@ class NetworkWeights(NetworkBase):
         else:
             check_weights_path(path)
             weights = await self.weights(step)
-            await asyncio.to_thread(write_weights, path, weights)
+            in_file = file_tensors(await self.graph(), weights)
+            await asyncio.to_thread(write_weights, path, in_file)
+            return Exported(weights, len(in_file), await asyncio.to_thread(model_digest, weights))
         return await asyncio.to_thread(Exported.of, weights)
 
     async def _states(self, step: int | None) -> States:
@@ -160,6 +162,11 @@ async def fetch_weights(session: Session, network: NetworkInfo, states: States) 
         weights |= weights_of(vnode, tensors)
     check_one_step(steps)
     return weights
+
+
+def file_tensors(graph: CompiledGraph, weights: Mapping[str, Array]) -> Mapping[str, Array]:
+    """What a weights file has: a module's state_dict. Imported models export theirs as folders."""
+    return weights if graph.tokenizer else torch_names(graph, weights)
 
 
 def write_weights(path: Path, weights: Mapping[str, Array]) -> None:

@@ -259,13 +259,15 @@ def export(
     If the network cannot run, as when the other machines are gone, its owner gets the last commit
     that their own node holds, and is told its step.
 
-    Tensors are named VNODE.PARAM. An ONNX file has the network's named inputs, a dynamic batch
-    size, and one output, "output". A release is verified against the digest that its governors
-    signed; `p2pnet charter verify` does the same for the written file.
+    Tensors are named VNODE.PARAM, or as in the state_dict of a torch module. An ONNX file has the
+    network's named inputs, a dynamic batch size, and one output, "output". A release is verified
+    against the digest that its governors signed; `p2pnet charter verify` does the same for the
+    written file.
 
     JSON: {"tensors", "model_digest", "release_digest"}. The digest is the SHA-256 of the tensors
-    (before --merge and --weights) in name order: name, dtype and shape, each followed by a zero
-    byte, then the little-endian data. `release_digest` is the signed digest or null.
+    (as VNODE.PARAM, before --merge and --weights) in name order: name, dtype and shape, each
+    followed by a zero byte, then the little-endian data. `release_digest` is the signed digest or
+    null.
     """
     from p2pnet.api.network_weights import check_weights_path
     from p2pnet.client.exported_files import ONNX, signature_path

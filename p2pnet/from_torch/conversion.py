@@ -11,11 +11,12 @@ from torch import Tensor, nn
 
 from p2pnet.from_torch.check import check_conversion
 from p2pnet.from_torch.losses import Loss, torchs_loss
-from p2pnet.from_torch.models import check_parameters, spec_and_loss, states_of, weight_places
+from p2pnet.from_torch.models import check_parameters, spec_and_loss, states_of
 from p2pnet.from_torch.random_batches import Batch
 from p2pnet.from_torch.reference import Reference, check_no_gradient_hooks, keeping_state
 from p2pnet.from_torch.torch_optimizer import read_optimizer
 from p2pnet.from_torch.trial import training_copy, without_validation, zeros_for
+from p2pnet.from_torch.weight_names import weight_places
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.settings import TARGET

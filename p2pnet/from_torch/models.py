@@ -7,14 +7,13 @@ layers among them become nodes of their own (`layers.py`), and the rest becomes 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from p2pnet.compute.layers.operator_graph import constant_of
 from p2pnet.compute.state import BUFFER, PARAM, encode_state
 from p2pnet.errors import SpecError
 from p2pnet.from_torch.capture import Forward, Tensors, capture
@@ -34,9 +33,8 @@ from p2pnet.from_torch.trial import (
     zeros_for,
 )
 from p2pnet.from_torch.variants import for_any_batch, for_both_modes
-from p2pnet.graph.catalogue.components import LOCAL_HEAD
-from p2pnet.graph.catalogue.operator_graphs import CONSTANT_KIND, OPERATOR_GRAPH, program_of
-from p2pnet.graph.compiled import CompiledGraph, Node
+from p2pnet.from_torch.weight_names import keys_of
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.settings import DTYPE, INTEGER_DTYPE
 from p2pnet.hops.tensors import Array
 
@@ -187,7 +185,7 @@ def states_of(model: nn.Module, graph: CompiledGraph) -> dict[str, bytes]:
     states: dict[str, bytes] = {}
     for node in graph.nodes:
         tensors: dict[str, Array] = {}
-        for name, keys, _ in _keys_of(node) if not node.tied else ():
+        for name, keys, _ in keys_of(node) if not node.tied else ():
             array = weights[keys[0]].detach().cpu().numpy()
             if name in node.param_shapes:
                 tensors[PARAM + name] = array.reshape(node.param_shapes[name])
@@ -196,48 +194,3 @@ def states_of(model: nn.Module, graph: CompiledGraph) -> dict[str, bytes]:
         if tensors:
             states[node.id] = encode_state(tensors, 0)
     return states
-
-
-def weight_places(graph: CompiledGraph) -> dict[str, tuple[str, str]]:
-    """For each name of a parameter or buffer in the model: its VNode, and its name in that."""
-    return {
-        key: (node.tied or node.id, name)
-        for node in graph.nodes
-        for name, keys, _ in _keys_of(node)
-        for key in keys
-    }
-
-
-def torch_names(graph: CompiledGraph, weights: Mapping[str, Array]) -> dict[str, Array]:
-    """Renames weights from VNODE.NAME to the keys of the model's state_dict.
-
-    Shared weights appear under each of their names, as in torch. The auxiliary heads of local
-    learning are omitted.
-    """
-    found: dict[str, Array] = {}
-    for node in graph.nodes:
-        is_batched = node.config.get("kept_as") == "batched parameter"
-        for name, keys, is_exported in _keys_of(node):
-            array = weights[f"{node.tied or node.id}.{name}"]
-            found |= dict.fromkeys(
-                keys if is_exported else (), array[None] if is_batched else array
-            )
-        for each in (
-            program_of(node.config).of_kind(CONSTANT_KIND) if node.type == OPERATOR_GRAPH else ()
-        ):
-            if each.is_exported:
-                found |= {key: constant_of(each).numpy() for key in each.keys}
-    return found
-
-
-def _keys_of(node: Node) -> Iterator[tuple[str, tuple[str, ...], bool]]:
-    """A node's weights: the name of each, its keys in the model, and if its state_dict has them."""
-    if node.type == OPERATOR_GRAPH:
-        for each in program_of(node.config).tensors:
-            if each.kind != CONSTANT_KIND:
-                yield each.name, each.keys, each.is_exported
-    elif node.type != LOCAL_HEAD:
-        kept_as = str(node.config.get("kept_as", ""))
-        shared = ("weight",) if node.tied and kept_as == "module" else ()
-        for name in (*node.param_shapes, *node.buffers, *shared):
-            yield name, (node.id if kept_as.endswith("parameter") else f"{node.id}.{name}",), True

@@ -42,9 +42,13 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 @pytest.mark.medium
 async def test_a_release_is_signed_exported_and_verified(tmp_path: Path) -> None:
-    """Its BatchNorm has running statistics but no parameters; only governors may export."""
+    """Its BatchNorm has running statistics but no parameters; only governors may export.
+
+    Its `gain` has another name in the file than in the signed digest.
+    """
     norm = {"id": "fc1.norm", "type": "BatchNorm1d", "config": {"num_features": 8, "affine": False}}
-    spec = SMALL | {"nodes": [SMALL["nodes"][0], norm, *SMALL["nodes"][1:]]}
+    gain = {"id": "gain", "type": "Weighted", "config": {"function": "mul", "shape": [8]}}
+    spec = SMALL | {"nodes": [SMALL["nodes"][0], norm, gain, *SMALL["nodes"][1:]]}
     allow = sorted(keypair_of(name).peer_id for name in "ab")
     async with founded(tmp_path, spec, allow=allow) as club:
         await club.decide(access={"export": "owner"})
@@ -58,6 +62,8 @@ async def test_a_release_is_signed_exported_and_verified(tmp_path: Path) -> None
         assert signed == model_digest(weights) == await club.network.digest()
         assert (await club.bob.verify_release(step=STEP))["model_digest"] == signed
         assert (await (await club.eve.network(club.charter)).evaluate(data()))["step"] == STEP
+        write_weights(file, weights)  # as 0.7.0 exported it
+        assert (await club.eve.verify_release(file, club.charter))["model_digest"] == signed
         weights["out.bias"][0] += 1
         write_weights(file, weights)
         with pytest.raises(UsageError, match=f"is not the release small-7: .* {signed} was signed"):

@@ -21,7 +21,8 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.session import NetworkInfo
 from p2pnet.compute.state import decode_state, model_digest
 from p2pnet.errors import SpecError
-from p2pnet.from_torch.models import spec_of, states_of, torch_names
+from p2pnet.from_torch.models import spec_of, states_of
+from p2pnet.from_torch.weight_names import torch_names
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
 

@@ -20,7 +20,8 @@ from scale import Scale
 from torch import Tensor, nn
 
 from p2pnet.errors import SpecError
-from p2pnet.from_torch.models import spec_of, states_of, torch_names
+from p2pnet.from_torch.models import spec_of, states_of
+from p2pnet.from_torch.weight_names import torch_names
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length, from_json
 from p2pnet.graph.incremental_decoding import first_noncausal_node

@@ -12,7 +12,8 @@ import torch.nn.functional as F
 from in_process_network import InProcessNetwork
 from torch import Tensor, nn
 
-from p2pnet.from_torch.models import spec_of, states_of, torch_names
+from p2pnet.from_torch.models import spec_of, states_of
+from p2pnet.from_torch.weight_names import torch_names
 from p2pnet.graph.spec import load_spec
 
 pytestmark = pytest.mark.more  # the import alone takes seconds

@@ -17,7 +17,7 @@ from p2pnet.compute.state import decode_state, weights_of
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.from_torch.conversion import convert
-from p2pnet.from_torch.models import torch_names
+from p2pnet.from_torch.weight_names import torch_names
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.default_split import is_splittable

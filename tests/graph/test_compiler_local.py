@@ -13,7 +13,8 @@ from models_zoo import EXAMPLES
 from torch import nn
 
 from p2pnet.errors import MalformedError, SpecError
-from p2pnet.from_torch.models import spec_of, states_of, torch_names
+from p2pnet.from_torch.models import spec_of, states_of
+from p2pnet.from_torch.weight_names import torch_names
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph, from_json
 from p2pnet.graph.memory import vnode_bytes

@@ -12,15 +12,17 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from safetensors import SafetensorError, safe_open
+from safetensors.numpy import load_file
 
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.client.exported_files import GGUF, SIGNATURE_FILE
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.client.session import Session
 from p2pnet.compute.quantization import BFLOAT16, INT4
-from p2pnet.compute.state import hash_weights
+from p2pnet.compute.state import hash_weights, model_digest
 from p2pnet.data.splits import CARD
 from p2pnet.errors import UsageError, file_errors
+from p2pnet.from_torch.weight_names import has_all_weights, torch_names, vnode_names
 from p2pnet.language.checkpoints.gguf_header import read_header
 from p2pnet.language.checkpoints.license_files import license_file_names
 from p2pnet.language.export.directory import INDEX
@@ -43,8 +45,9 @@ _DOWNLOAD_METADATA = ".cache/huggingface/"
 async def check_export(session: Session, release: AsyncNetwork, path: Path) -> None:
     """Raises UsageError unless a file or directory is what `export` writes for a release.
 
-    A .safetensors file hashes to the signed digest, so nothing is downloaded. A directory or a GGUF
-    file has other tensor names and layouts. It is compared with a fresh export, which is verified.
+    A .safetensors file with all weights hashes to the signed digest, so nothing is downloaded. A
+    directory or a GGUF file has other tensor names and layouts. It is compared with a fresh export,
+    which is verified.
     """
     if path.suffix.lower() == GGUF or await asyncio.to_thread(path.is_dir):
         graph, options = await release.graph(), await asyncio.to_thread(_options_of, path)
@@ -56,8 +59,24 @@ async def check_export(session: Session, release: AsyncNetwork, path: Path) -> N
     else:
         digest, signed = await asyncio.to_thread(file_digest, path), signed_digest(release.info)
         why = "" if digest == signed else f"its model digest is {digest}, but {signed} was signed"
+        if why and await _is_state_dict(release, path, digest):
+            return
     if why:
         raise UsageError(f"{path} is not the release {release.name}: {why}")
+
+
+async def _is_state_dict(release: AsyncNetwork, path: Path, digest: str) -> bool:
+    """Whether a file with that `file_digest` has a release's weights under torch's names."""
+    graph = await release.graph()
+    if graph.tokenizer:
+        return False
+    if has_all_weights(graph):
+        weights = vnode_names(graph, await asyncio.to_thread(load_file, path))
+        if await asyncio.to_thread(model_digest, weights) != signed_digest(release.info):
+            return False
+    else:
+        weights = await release.weights()
+    return digest == await asyncio.to_thread(model_digest, torch_names(graph, weights))
 
 
 async def _difference_from_export(

@@ -7,17 +7,15 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import _disable_current_modes
 
 from p2pnet.base.core import keep_latest
+from p2pnet.compute.constants import constant_array
 from p2pnet.compute.devices import moved
 from p2pnet.compute.layers.operator_costs import CostMeter, check_recurrent
 from p2pnet.compute.layers.recurrent import differentiable
-from p2pnet.errors import MalformedError
-from p2pnet.graph.catalogue.functions import unpack_constant
 from p2pnet.graph.catalogue.operator_graphs import (
     BUFFER_KIND,
     CONSTANT_KIND,
@@ -34,7 +32,6 @@ from p2pnet.graph.catalogue.operator_graphs import (
     parse_program,
 )
 from p2pnet.graph.catalogue.operators import CPU_ONLY, IN_PLACE, ITEM, RANDOM
-from p2pnet.graph.catalogue.shapes import ShapeError
 
 # Another version of torch may split an operator into other kernels.
 COST_FACTOR, COST_SLACK = 2, 1 << 20
@@ -78,7 +75,10 @@ class OperatorGraph(nn.Module):
         self.program = parsed = parse_program(program)
         self._is_loss = class_dim is not None
         self._plans: dict[object, list[_Call]] = {}
-        self._constants = {each.name: constant_of(each) for each in parsed.of_kind(CONSTANT_KIND)}
+        self._constants = {
+            each.name: torch.from_numpy(constant_array(each))
+            for each in parsed.of_kind(CONSTANT_KIND)
+        }
         for each in parsed.of_kind(PARAMETER_KIND):
             self._parameters[each.name] = nn.Parameter(nn.init.normal_(_zeros(each), std=0.02))
         for each in parsed.of_kind(BUFFER_KIND):
@@ -154,16 +154,6 @@ def _dtypes(program: Program) -> set[str]:
     arguments = (leaf for step in program.steps for leaf in leaves(step.arguments))
     declared = {each.dtype for each in (*program.inputs, *program.tensors)}
     return declared | {each.name for each in arguments if isinstance(each, DType)}
-
-
-def constant_of(constant: Declared) -> Tensor:
-    """Unpacks a constant; raises MalformedError."""
-    try:
-        data = unpack_constant(constant.data, constant.size_bytes // 4)
-    except ShapeError as error:
-        raise MalformedError(f"the constant {constant.name} needs {error}") from None
-    values = np.frombuffer(data, np.dtype(constant.dtype).newbyteorder("<"))
-    return torch.from_numpy(values.astype(constant.dtype)).reshape(constant.shape)
 
 
 def dry_run(

@@ -27,7 +27,8 @@ from three_models import (
 )
 
 from p2pnet.compute.state import decode_state, model_digest, weights_of
-from p2pnet.from_torch.models import states_of, torch_names
+from p2pnet.from_torch.models import states_of
+from p2pnet.from_torch.weight_names import torch_names
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array, decode, encode
 from p2pnet.vnode.training.stage_runner import StageRunner
