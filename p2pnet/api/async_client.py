@@ -30,7 +30,7 @@ from p2pnet.client.session import Session
 from p2pnet.community.dataset_withdrawal import drop, withdraw
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.graph.colocation import is_same, regrouped
-from p2pnet.graph.settings import OFF, check_id
+from p2pnet.graph.settings import DATA_LIMITS, OFF, check_id
 from p2pnet.graph.swarm_defaults import spec_defaults
 from p2pnet.hops.tensors import Array
 from p2pnet.inspection.dataset_listing import list_rows, row_of
@@ -234,6 +234,7 @@ class AsyncClient(Governance, ModelImporter):
         name: str | None = None,
         loss: str | Mapping[str, Any] | Callable[..., Any] = "CrossEntropyLoss",
         optimizer: str | Mapping[str, Any] | Optimizer | None = None,
+        example: tuple[Any, Any] | list[Any] | None = None,
         input_shape: Sequence[int] | Mapping[str, Sequence[int]] | None = None,
         seed: int = 0,
         cut_every: int | None = None,
@@ -260,8 +261,10 @@ class AsyncClient(Governance, ModelImporter):
                 forward's result and the target.
             optimizer: a type name, such a mapping, or a torch optimizer; by default Adam with a
                 learning rate of 0.001. A torch optimizer keeps its parameters, groups and state.
-            input_shape: the shape of one sample, if the first layer does not imply it. For several
-                inputs, a mapping by the forward's argument names.
+            example: a batch `(x, y)` as for `train`, which gives the shapes and dtypes of the
+                inputs and the target. Its values stay on this machine.
+            input_shape: without `example`, the shape of one sample, if the first layer does not
+                imply it. For several inputs, a mapping by the forward's argument names.
             seed: the network's random seed, as in a spec.
             cut_every: the number of steps between snapshots, as in a spec.
             orchestrator: the peer id of the first orchestrator.
@@ -316,6 +319,7 @@ class AsyncClient(Governance, ModelImporter):
                     loss=loss,
                     optimizer=optimizer or "Adam",
                     overrides=overrides,
+                    example=example,
                     input_shape=input_shape,
                     seed=seed,
                     cut_every=cut_every,
@@ -341,7 +345,10 @@ class AsyncClient(Governance, ModelImporter):
 
         if known is not None and theirs is not None:
             network, existing = AsyncNetwork(self, known), with_access(theirs, preset)
-            if not is_same(existing, compile_with({key: getattr(existing, key) for key in OPEN})):
+            ours = compile_with({key: getattr(existing, key) for key in OPEN})
+            # Earlier versions did not record these.
+            limits: dict[str, Any] = {key: getattr(existing, key) for key in DATA_LIMITS}
+            if not is_same(existing, replace(ours, **limits)):
                 raise UsageError(f"another network is named {name!r}: use another name")
         else:
             graph, _ = await with_timeout(choose(self.session, compile_with), SUBMIT_LIMIT_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import zipfile
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, nullcontext
@@ -20,6 +21,7 @@ from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names, read_labels
 from p2pnet.data.sorted_slices import warn_if_sorted
 from p2pnet.errors import UsageError, reraised
+from p2pnet.graph.settings import SMALL_DTYPES
 
 ARRAY_SUFFIXES = (".npz", ".npy", ".safetensors", *tables.TABLE_SUFFIXES)
 BY_ROWS = (*ROW_SUFFIXES, ".parquet")
@@ -139,10 +141,15 @@ def _find_array(
 def as_numbers(place: object, key: str, array: Array, first: int = 0) -> Array:
     """Converts an array to float32 or int64. Raises UsageError if a value does not fit.
 
+    Booleans and small integers stay so, as a model may tell them apart, unless there is just one
+    per sample: those are labels, and as bytes they would be taken for a text.
+
     `first` is the number of its first sample, for messages.
     """
     if array.dtype.kind not in "fiub":
         raise UsageError(f"{key} in {place} has type {array.dtype}, but needs numbers")
+    if array.dtype.name in SMALL_DTYPES and array.ndim > 1:
+        return converted(array, array.dtype.name)  # in this machine's byte order
     dtype = np.dtype(np.float32 if array.dtype.kind == "f" else np.int64)
     for start, part in slices(array):
         _check_values(f"{key} in {place}", part, dtype, first + start)
@@ -191,17 +198,22 @@ def _are_integers(array: Array) -> bool:
     return all((part == np.round(part)).all() for _, part in slices(array))
 
 
+def _is_same_layout(one: tuple[int, ...], other: tuple[int, ...]) -> bool:
+    """Whether samples of one shape can only be meant as the other: not [H, W, C] as [C, H, W]."""
+    ones, others = ([length for length in shape if length > 1] for shape in (one, other))
+    is_flat = min(len(ones), len(others)) <= 1
+    return math.prod(one) == math.prod(other) and (is_flat or ones == others)
+
+
 def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str) -> Array:
     """Converts samples to a shape and dtype, if the conversion is unambiguous.
 
     Images are flattened, and flat rows are reshaped to images.
     """
-    if x.shape[1:] != taken and np.prod(x.shape[1:]) == np.prod(taken):
+    if x.shape[1:] != taken and _is_same_layout(x.shape[1:], taken):
         log.warning("samples of %s are taken as %s", list(x.shape[1:]), list(taken))
         x = x.reshape(len(x), *taken)
-    if dtype == "int64" and x.dtype.kind == "f" and _are_integers(x):
-        return converted(x, np.int64)
-    return converted(x, np.float32) if dtype == "float32" and x.dtype.kind in "iub" else x
+    return fit_dtype(x, dtype)
 
 
 def fit_targets(y: Array, wanted: tuple[int, ...], dtype: str) -> Array:
@@ -210,10 +222,14 @@ def fit_targets(y: Array, wanted: tuple[int, ...], dtype: str) -> Array:
         y = y[..., 0]
     elif (*y.shape[1:], 1) == wanted:
         y = y[..., None]
-    classes = dtype == "int64"
-    if classes and y.ndim == len(wanted) + 2 and _is_one_hot(y):
+    if dtype == "int64" and y.ndim == len(wanted) + 2 and _is_one_hot(y):
         log.warning("labels are one-hot: each is converted to its class index")
         y = y.argmax(-1)
-    if classes and y.dtype.kind == "f" and _are_integers(y):
-        y = converted(y, np.int64)
-    return converted(y, np.float32) if not classes and y.dtype.kind in "iub" else y
+    return fit_dtype(y, dtype)
+
+
+def fit_dtype(array: Array, dtype: str) -> Array:
+    """Converts integers to floats, or whole floats to integers, if `dtype` is of the other kind."""
+    if dtype == "float32":
+        return converted(array, dtype) if array.dtype.kind in "iub" else array
+    return converted(array, dtype) if array.dtype.kind == "f" and _are_integers(array) else array

@@ -66,9 +66,7 @@ class FixedShapeBatching(Batching):
     """Splits N samples into M micro-batches of N // M, with one more in the first N % M."""
 
     def split(self, batch: Arrays) -> list[dict[str, Array]]:
-        count = self._graph.micro_batches
-        parts = (np.array_split(array, count) for array in self._fitted(batch).values())
-        return [dict(zip(batch, arrays, strict=True)) for arrays in zip(*parts, strict=True)]
+        return self._divided(self._fitted(batch))
 
     def step_batch(self, batch: Arrays) -> StepBatch:
         graph, batch = self._graph, self._fitted(batch)
@@ -82,6 +80,11 @@ class FixedShapeBatching(Batching):
             raise UsageError(
                 f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
                 f"reserve memory, but this one has {samples}"
+            )
+        if samples < graph.batch_min:
+            raise UsageError(
+                f"the module of {graph.name} treats a batch of {samples} otherwise than the larger "
+                f"ones that it was converted for: give batches of at least {graph.batch_min}"
             )
         if has_fillers(graph) and np.ptp((batch[TARGET] != IGNORED).reshape(samples, -1).sum(1)):
             # Hosts weight micro-batches by samples, but the loss is a mean over the counted labels.
@@ -99,16 +102,22 @@ class FixedShapeBatching(Batching):
             rows = np.tile(np.arange(samples), -(-parts // samples))
             batch = {name: array[rows] for name, array in batch.items()}
         y = batch[TARGET]
-        return StepBatch(self.split(batch), len(y) if y.dtype.kind == "f" else y.size)
+        return StepBatch(self._divided(batch), len(y) if y.dtype.kind == "f" else y.size)
 
     def smallest_batch(self, batch_size: int) -> int:
         graph, parts = self._graph, self._graph.micro_batches
+        if graph.batch_min > 1:
+            return graph.batch_min * parts
         may_repeat = batch_size < parts and is_splittable(graph) and 2 * parts <= graph.batch_max
         return 1 if may_repeat else parts
 
     def inner_batches(self, samples: int, steps: int, batch_size: int) -> list[Array]:
-        shape = steps, max(batch_size, self._graph.micro_batches)
+        shape = steps, max(batch_size, self._graph.micro_batches * self._graph.batch_min)
         return list(np.resize(sample_order(samples, self._graph.seed, 0), shape))
+
+    def _divided(self, batch: Arrays) -> list[dict[str, Array]]:
+        parts = (np.array_split(array, self._graph.micro_batches) for array in batch.values())
+        return [dict(zip(batch, arrays, strict=True)) for arrays in zip(*parts, strict=True)]
 
     def _fitted(self, batch: Arrays) -> dict[str, Array]:
         return {name: fitted(self._graph, name, array) for name, array in batch.items()}

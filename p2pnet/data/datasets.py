@@ -58,13 +58,14 @@ def open_data(ref: str) -> tuple[Array, Array]:
         log.warning("the labels of %s are text: %s", ref, numbering(samples.names.classes))
         for note in notes:
             log.warning("%s: %s", ref, note)
-    return samples.x, samples.y
+    return samples.x.astype(np.float32, copy=False), samples.y
 
 
 def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
     """Like `open_data`, but also returns the class and column names. It merges no spellings.
 
-    Without `needs_labels`, labels are not read, and `y` has zero columns.
+    Integers and booleans stay so. Without `needs_labels`, labels are not read, and `y` has zero
+    columns.
     """
     return read_reference(with_files(parse_reference(ref)), needs_labels=needs_labels)
 
@@ -94,7 +95,7 @@ def read_reference(named: Reference, *, needs_labels: bool = True) -> Samples:
     else:
         pinned = f"{place}{DIGEST_MARK}{named.sha256}" if named.sha256 else place
         found = _read_file(pinned, rows, choice)
-    return found._replace(x=found.x.astype(np.float32, copy=False))
+    return found
 
 
 def _read_file(ref: str, rows: slice | None, choice: Selection) -> Samples:
@@ -122,7 +123,9 @@ def _read_files(pattern: str, files: list[str], choice: Selection) -> Samples:
         _check_alike(files[0], first, file, Samples(x, y, names))
         xs.append(reorder_columns(x, names.columns, first.names.columns, files[0]))
         ys.append(remap_labels(y, names.classes, classes, pattern) if classes else y)
-    return Samples(np.concatenate(xs), np.concatenate(ys), Names(classes, first.names.columns))
+    has_floats = any(x.dtype.kind == "f" for x in xs)
+    x = np.concatenate(xs, dtype=np.float32 if has_floats else None)
+    return Samples(x, np.concatenate(ys), Names(classes, first.names.columns))
 
 
 def _check_alike(one: str, first: Samples, other: str, found: Samples) -> None:

@@ -12,8 +12,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pnet.data.arrays import Array, fit_inputs, fit_targets
+from p2pnet.data.arrays import Array, fit_dtype, fit_inputs, fit_targets
+from p2pnet.data.casts import WITH_EXAMPLE, check_cast
 from p2pnet.data.corpora import pieces
+from p2pnet.data.disk_arrays import slices
 from p2pnet.data.packing import sample_lengths
 from p2pnet.data.token_samples import TokenView, samples_of
 from p2pnet.errors import UsageError
@@ -43,7 +45,8 @@ def fit(graph: CompiledGraph, x: Array, y: Array) -> tuple[Array, Array]:
         if holds_text(str(x.dtype), x.shape[1:]):
             x, y = sequences(graph, x, y)
         x = fit_input(graph, next(iter(graph.inputs)), x)
-    y = fit_targets(_for_own_loss(graph, y), graph.target.shape, graph.target.dtype)
+    y, dtype = _targets(graph, y), graph.taken_dtype(TARGET)
+    y = fit_dtype(y, dtype) if graph.exact_target else fit_targets(y, graph.target.shape, dtype)
     _check_batch(graph, TARGET, y)
     _check_classes(graph, y)
     return x, y
@@ -52,8 +55,8 @@ def fit(graph: CompiledGraph, x: Array, y: Array) -> tuple[Array, Array]:
 def fit_input(graph: CompiledGraph, name: str, x: Array) -> Array:
     """Reshapes the samples of one input for a network. Raises as `fit`."""
     check_has_input(graph, name)
-    spec = graph.tensor(name)
-    x = fit_inputs(x, spec.shape, spec.dtype) if x.ndim else x
+    check_cast(graph, name, x)
+    x = fit_inputs(x, graph.tensor(name).shape, graph.taken_dtype(name)) if x.ndim else x
     _check_batch(graph, name, x)
     return x
 
@@ -66,7 +69,12 @@ def fitted(graph: CompiledGraph, name: str, array: Array, *, any_length: bool = 
     Raises:
         UsageError: with the expected form.
     """
-    array = _for_own_loss(graph, np.asarray(array)) if name == TARGET else np.asarray(array)
+    check_has_input(graph, name)
+    array = np.asarray(array)
+    if name == TARGET:
+        array = _targets(graph, array)
+    else:
+        check_cast(graph, name, array)
     if any_length:
         _check_token_array(graph, name, array)
     else:
@@ -81,16 +89,17 @@ def fitted(graph: CompiledGraph, name: str, array: Array, *, any_length: bool = 
         ) from None
 
 
-def _for_own_loss(graph: CompiledGraph, y: Array) -> Array:
-    """Adapts targets to a user's own loss, whose target's form was found by trial."""
+def _targets(graph: CompiledGraph, y: Array) -> Array:
+    """Checks the targets' dtype, and adapts them to a user's own loss. Raises as `check_cast`."""
     wanted = graph.target
+    if graph.ignores_target and y.ndim:
+        return np.zeros((len(y), *wanted.shape), wanted.dtype)
+    check_cast(graph, TARGET, y)
     if graph.loss.type != OPERATOR_LOSS or not y.ndim:
         return y
-    if graph.ignores_target:
-        return np.zeros((len(y), *wanted.shape), wanted.dtype)
-    if wanted.shape == (math.prod(y.shape[1:]),):  # the loss flattens it
+    if wanted.shape == (math.prod(y.shape[1:]),) and not graph.exact_target:  # it flattens them
         y = y.reshape(len(y), *wanted.shape)
-    return y.astype(wanted.dtype) if y.dtype.kind in "iub" else y
+    return y.astype(graph.taken_dtype(TARGET)) if y.dtype.kind in "iub" else y
 
 
 def check_learnable(y: Array | TokenView) -> None:
@@ -117,13 +126,13 @@ def _check_batch(graph: CompiledGraph, name: str, array: Array) -> None:
     is_mask = "mask" in name and array.dtype.kind in "iu"  # as tokenizers return it
     if not (same_kind or is_mask or np.can_cast(array.dtype, spec.dtype)) or array.ndim == 0:
         raise UsageError(
-            f"{name} must be {spec.dtype}, samples first, not {array.dtype.name}{list(array.shape)}"
+            f"{name} must be {graph.taken_dtype(name)}, samples first, not "
+            f"{array.dtype.name}{list(array.shape)}: convert it, or {WITH_EXAMPLE}"
         )
     if array.shape[1:] != spec.shape:
-        is_guessed = name == TARGET and graph.loss.type == OPERATOR_LOSS
-        advice = ": if your loss takes that, submit it with target_shape=" if is_guessed else ""
         raise UsageError(
-            f"{name} must be {list(spec.shape)} per sample, not {list(array.shape[1:])}{advice}"
+            f"{name} must be {list(spec.shape)} per sample, not {list(array.shape[1:])}: give all "
+            f"samples that shape, or {WITH_EXAMPLE}"
         )
 
 
@@ -133,10 +142,13 @@ def _check_classes(graph: CompiledGraph, y: Array) -> None:
         return
     outputs = graph.tensor(graph.output).shape
     classes = outputs[-1 if graph.class_dim == -1 else 0]
-    # A loss of the user's own may ignore any label.
-    if int(y.max()) >= classes and graph.loss.type != OPERATOR_LOSS:
+    if graph.loss.type == OPERATOR_LOSS:  # it may ignore any label
+        return
+    ignored = graph.loss.config["ignore_index"]
+    top = max(int(part.max(initial=0, where=part != ignored)) for _, part in slices(y))
+    if top >= classes:
         raise UsageError(
-            f"there is a label {y.max()}, but {graph.name} has {classes} outputs, for the labels 0 "
+            f"there is a label {top}, but {graph.name} has {classes} outputs, for the labels 0 "
             f"to {classes - 1}"
         )
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -22,6 +22,8 @@ from torch import Tensor
 from p2pnet.base.units import format_size
 from p2pnet.compute.state import BUFFER, PARAM
 from p2pnet.errors import MalformedError, ResourceError, SpecError
+from p2pnet.from_torch.losses import Loss
+from p2pnet.from_torch.other_data import limits_of_data
 from p2pnet.from_torch.random_batches import Batch, RandomBatches, SameNoise
 from p2pnet.from_torch.reference import Reference, Results, sample
 from p2pnet.from_torch.torch_optimizer import Places
@@ -29,7 +31,7 @@ from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed, draft_of
 from p2pnet.graph.default_split import is_splittable
-from p2pnet.graph.settings import TARGET, Settings
+from p2pnet.graph.settings import TARGET, Settings, TensorSpec
 from p2pnet.hops.tensors import Array
 from p2pnet.node.hardware import free_memory_bytes
 from p2pnet.vnode.stage_plan import Operation
@@ -50,11 +52,18 @@ _Compared = tuple[str, Tensor, Callable[[Results], Tensor], float]
 
 
 def check_conversion(
-    graph: CompiledGraph, states: Mapping[str, bytes], places: Places, reference: Reference
-) -> None:
+    graph: CompiledGraph,
+    states: Mapping[str, bytes],
+    places: Places,
+    loss: Loss,
+    reference: Reference,
+) -> dict[str, Any]:
     """Compares losses, gradients, buffers, optimizer steps and inference on random batches.
 
     It changes the state of torch's generator.
+
+    Returns:
+        The settings that keep out data for which they would differ; see `DATA_LIMITS`.
 
     Raises:
         SpecError: they differ; the message names the layer.
@@ -63,7 +72,12 @@ def check_conversion(
     graph = _plain(graph)
     sizes = _sizes(graph)
     _check_memory(graph, max(sizes))
-    batches = RandomBatches({**graph.inputs, TARGET: graph.target})
+    batches = RandomBatches(
+        {
+            name: TensorSpec(graph.tensor(name).shape, graph.taken_dtype(name))
+            for name in (*graph.inputs, TARGET)
+        }
+    )
     accepts = partial(reference.run, seed=0, trains=graph.trainable)
     if not batches.fit(sizes[0], lambda batch: accepts(batch) is not None):
         raise SpecError(
@@ -76,12 +90,25 @@ def check_conversion(
     comparison.check_same_weights()
     passes = [(size, True) for size in sizes if graph.trainable] + [(1, False), (sizes[1], False)]
     for size, trains in passes:
-        found = comparison.differences(batches.draw(size), trains)
-        for _ in range(ATTEMPTS - 1):
-            again = found and comparison.differences(batches.draw(size), trains)
-            found = {what: why for what, why in found.items() if what in again}
-        if found:
-            raise _refusal(next(iter(found.values())), trains)
+        _check_pass(comparison, batches, size, trains)
+    limits = limits_of_data(graph, loss, reference, batches.draw(sizes[0]))
+    # Code that guards against tiny batches is no reason to refuse all others.
+    for size in range(min(sizes) - 1, 0, -1) if graph.trainable else ():
+        try:
+            _check_pass(comparison, batches, size, trains=True)
+        except SpecError:
+            return limits | {"batch_min": size + 1}
+    return limits
+
+
+def _check_pass(comparison: _Comparison, batches: RandomBatches, size: int, trains: bool) -> None:
+    """Raises SpecError for a difference that recurs on several batches of this size."""
+    found = comparison.differences(batches.draw(size), trains)
+    for _ in range(ATTEMPTS - 1):
+        again = found and comparison.differences(batches.draw(size), trains)
+        found = {what: why for what, why in found.items() if what in again}
+    if found:
+        raise _refusal(next(iter(found.values())), trains)
 
 
 def _refusal(why: str, trains: bool = True) -> SpecError:
@@ -92,7 +119,8 @@ def _refusal(why: str, trains: bool = True) -> SpecError:
 def _plain(graph: CompiledGraph) -> CompiledGraph:
     """The network without the settings by which its user has chosen to differ from torch."""
     nodes = [draft_of(node) for node in graph.nodes if node.type != LOCAL_HEAD]
-    return changed(graph, Settings(trainable=graph.trainable), nodes=nodes)
+    settings = Settings(trainable=graph.trainable, data_dtypes=graph.data_dtypes)
+    return changed(graph, settings, nodes=nodes)
 
 
 def _sizes(graph: CompiledGraph) -> Sequence[int]:
@@ -171,7 +199,7 @@ class _Network:
         runner, step = self._runner, self._runner.step + 1
         count = 2 if may_split and is_splittable(self._graph) and not runner.draws else 1
         parts = [
-            {name: tensor.tensor_split(count)[index].numpy() for name, tensor in batch.items()}
+            {name: _sent(tensor.tensor_split(count)[index]) for name, tensor in batch.items()}
             for index in range(count)
         ]
         runner.layers = {}
@@ -185,15 +213,17 @@ class _Network:
     def infer(self, batch: Batch) -> Results:
         """Raises MalformedError."""
         graph, runner = self._graph, self._runner
-        inputs = {
-            end: batch[name].numpy() for name in graph.inputs for end in graph.consumers(name)
-        }
+        inputs = {end: _sent(batch[name]) for name in graph.inputs for end in graph.consumers(name)}
         runner.layers = {}
         (output,) = runner.do_infer([node.id for node in graph.nodes], inputs, [graph.output])
         return Results(torch.tensor(output), runner.layers)
 
     def _named(self, tensors: Mapping[tuple[str, str], Tensor]) -> dict[str, Tensor]:
         return {name: tensors[place] for name, place in self._places.items() if place in tensors}
+
+
+def _sent(tensor: Tensor) -> Array:
+    return (tensor if tensor.is_floating_point() else tensor.long()).numpy()
 
 
 class _Comparison:

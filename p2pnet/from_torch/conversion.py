@@ -62,7 +62,7 @@ def convert(
         if isinstance(objective.function, nn.Module):
             originals["loss"] = objective.function  # its copy is what runs
         reference = Reference(module, partial(_call, graph, objective), given, originals)
-        check_conversion(graph, states, places, reference)
+        spec |= check_conversion(graph, states, places, objective, reference)
     return spec, states
 
 

@@ -11,22 +11,23 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnet.errors import SpecError
-from p2pnet.from_torch.capture import Tensors, capture
+from p2pnet.from_torch.capture import Tensors
 from p2pnet.from_torch.ops import ANY_BATCH, CAST, INPUT, RESHAPE, Op
 from p2pnet.from_torch.programs import write_program
 from p2pnet.from_torch.torch_settings import described_loss
 from p2pnet.from_torch.tracing import Traceable
 from p2pnet.from_torch.trial import (
     Trial,
+    as_sent,
     failure,
-    plain_shape,
     training_copy,
     without_validation,
     zeros_for,
@@ -34,7 +35,7 @@ from p2pnet.from_torch.trial import (
 from p2pnet.from_torch.variants import for_any_batch
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
-from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS, Batch
+from p2pnet.graph.catalogue.operator_graphs import OPERATOR_LOSS, Batch, leaves
 from p2pnet.graph.settings import DTYPE, INTEGER_DTYPE, TARGET, TensorSpec
 
 Function = Callable[[Any, Tensor], Tensor]
@@ -47,7 +48,9 @@ class Loss:
 
     Attributes:
         described: its type and settings, if the catalogue has it. Otherwise it has a `function`
-            and a `target`.
+            and a `target`, with the dtype in which that takes it.
+        broadcast_shapes: shapes of the target, with a length of 1 more or less, that it would
+            broadcast by mistake: it would compare each sample with all targets.
         takes_all: whether it takes what the forward returns, or only the prediction in that.
         parts: the ops of those tensors, if the network's output is `joined` of them.
     """
@@ -57,6 +60,7 @@ class Loss:
     target: TensorSpec = _NUMBER
     takes_all: bool = False
     parts: Sequence[Op] = ()
+    broadcast_shapes: Sequence[tuple[int, ...]] = ()
 
     def taken(self, result: Any) -> Any:
         """What it takes of the forward's result."""
@@ -115,15 +119,23 @@ def prediction_in(result: Any) -> Tensor:
     )
 
 
-def find_loss(given: Any, trial: Trial, target_shape: Any = None) -> Loss:
-    """Resolves a name, a mapping, or any callable, and finds its target. Raises SpecError."""
+def find_loss(given: Any, trial: Trial, target: TensorSpec | None = None) -> Loss:
+    """Resolves a name, a mapping, or any callable, and finds its target. Raises SpecError.
+
+    A given `target` fixes its shape, and the dtype that is tried first.
+    """
     kind = given if isinstance(given, type) else type(given)
     is_torchs = isinstance(given, str | Mapping) or kind.__module__.startswith("torch.nn.")
     if not is_torchs and not callable(given):
         raise SpecError(f"{kind.__name__} is not a loss: pass for example loss='CrossEntropyLoss'")
     if is_torchs:
         described = described_loss(given)
-        if _is_in_catalogue(described, prediction_in(trial.result), target_shape):
+        if _is_in_catalogue(described, prediction_in(trial.result), target):
+            is_named = isinstance(given, str | Mapping)
+            if described["type"] == "CrossEntropyLoss" and _has_classes_last(
+                trial, target, is_named
+            ):
+                described.setdefault("class_dim", -1)
             return Loss(described)
         if not isinstance(given, nn.Module) and (given := torchs_loss(described)) is None:
             return Loss(described)  # the compiler says what is wrong with it
@@ -136,19 +148,37 @@ def find_loss(given: Any, trial: Trial, target_shape: Any = None) -> Loss:
                     f"the loss has the parameter {name}, but only a model is trained: move it "
                     "into the model, and return what the loss needs from the forward"
                 )
-    return _with_target(function, trial, target_shape, may_take_all=not is_torchs)
+    return _with_target(function, trial, target, may_take_all=not is_torchs)
 
 
-def _is_in_catalogue(described: Mapping[str, Any], prediction: Tensor, target_shape: Any) -> bool:
+def _has_classes_last(trial: Trial, target: TensorSpec | None, is_named: bool) -> bool:
+    """Whether cross-entropy gets a language model's [tokens, classes], not torch's layout.
+
+    The labels' shape decides, or else that of the tokens. If both layouts fit, torch's class has
+    torch's meaning, and the loss's name that of a language model.
+    """
+    shape = tuple(prediction_in(trial.result).shape[1:])
+    tokens = [spec.shape for spec in trial.inputs.values() if spec.dtype != DTYPE]
+    labels = tokens if target is None else [target.shape]
+    if (shape[:-1] in labels) != (shape[1:] in labels):
+        return shape[:-1] in labels
+    return is_named and bool(tokens) and len(shape) > 1
+
+
+def _is_in_catalogue(
+    described: Mapping[str, Any], prediction: Tensor, target: TensorSpec | None
+) -> bool:
     config = {key: each for key, each in described.items() if key != "type"}
     try:
         fill("", LOSSES[described["type"]].keys, config)
     except (KeyError, SpecError):
         return False
-    takes_classes = any(key.name == "class_dim" for key in LOSSES[described["type"]].keys)
-    return target_shape is None or takes_classes != (
-        plain_shape(target_shape) == prediction.shape[1:]
-    )
+    if target is None:
+        return True
+    shape = tuple(prediction.shape[1:])
+    if any(key.name == "class_dim" for key in LOSSES[described["type"]].keys):
+        return target.shape != shape  # which would be the probabilities of classes
+    return target.shape in (shape, *neighbours(shape))
 
 
 def torchs_loss(described: Mapping[str, Any]) -> nn.Module | None:
@@ -164,7 +194,9 @@ def torchs_loss(described: Mapping[str, Any]) -> nn.Module | None:
     return None
 
 
-def _with_target(function: Function, trial: Trial, target_shape: Any, may_take_all: bool) -> Loss:
+def _with_target(
+    function: Function, trial: Trial, target: TensorSpec | None, may_take_all: bool
+) -> Loss:
     """Tries the usual targets, until the loss accepts one."""
     errors: list[str] = []
 
@@ -180,13 +212,59 @@ def _with_target(function: Function, trial: Trial, target_shape: Any, may_take_a
     has_prediction = not may_take_all or hasattr(trial.result, "to_tuple")
     for takes_all in (*[True] * may_take_all, *[False] * has_prediction):
         loss = Loss(None, function, takes_all=takes_all)
-        if (found := next(_accepted(loss, trial, target_shape, accepts), None)) is not None:
+        if (found := next(_accepted(loss, trial, target, accepts), None)) is not None:
+            found = _without_broadcast(found, trial, is_guess=target is None)
             value = loss_in_trial(found, trial)
             if not (isinstance(value, Tensor) and value.numel() == 1 and value.is_floating_point()):
                 raise SpecError("the loss must return one number for a batch, such as a mean")
             return found
-    advice = "" if target_shape is not None else "; if y has another shape, pass target_shape=..."
-    raise SpecError(f"the loss fails for a target of {errors[-1]}{advice}")
+    if target is not None:
+        raise SpecError(f"the loss fails for a target of {errors[0]}")
+    error = next(each for each in reversed(errors) if not each.startswith("bool"))
+    raise SpecError(f"the loss fails for a target of {error}; for another, pass example=(x, y)")
+
+
+def neighbours(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+    """The shapes that differ from this one by a last length of 1."""
+    return [(*shape, 1), *([shape[:-1]] if shape[-1:] == (1,) else [])]
+
+
+def _without_broadcast(loss: Loss, trial: Trial, *, is_guess: bool) -> Loss:
+    """Corrects a guessed target that the loss only broadcasts, as [batch, 1] against [batch]."""
+
+    def reshaped(shape: tuple[int, ...]) -> Loss:
+        return replace(loss, target=replace(loss.target, shape=shape))
+
+    @cache
+    def batch_dims(shape: tuple[int, ...]) -> float:
+        counter = _BatchDims(trial.sizes[0])
+        try:
+            with warnings.catch_warnings(action="ignore"), counter:
+                loss_in_trial(reshaped(shape), trial)
+        except Exception:  # of the user's code
+            return math.inf
+        return counter.most
+
+    shape = loss.target.shape
+    if is_guess:
+        squeezed = tuple(length for length in shape if length != 1)
+        shape = min([shape, *neighbours(shape), squeezed], key=batch_dims)
+    mistaken = [each for each in neighbours(shape) if batch_dims(shape) <= 1 < batch_dims(each)]
+    return replace(reshaped(shape), broadcast_shapes=mistaken)
+
+
+class _BatchDims(TorchDispatchMode):
+    """Finds how many dimensions of one result have the batch's length, at most."""
+
+    def __init__(self, samples: int) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._samples, self.most = samples, 1
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        shapes = [each.shape for each in leaves(result) if isinstance(each, Tensor)]
+        self.most = max([self.most, *(shape.count(self._samples) for shape in shapes)])
+        return result
 
 
 def loss_in_trial(loss: Loss, trial: Trial) -> Any:
@@ -199,7 +277,7 @@ def loss_in_trial(loss: Loss, trial: Trial) -> Any:
 
 
 def _accepted(
-    loss: Loss, trial: Trial, target_shape: Any, accepts: Callable[[Loss], bool]
+    loss: Loss, trial: Trial, target: TensorSpec | None, accepts: Callable[[Loss], bool]
 ) -> Iterator[Loss]:
     """Yields the loss with each target that it accepts, the likeliest first.
 
@@ -215,8 +293,9 @@ def _accepted(
     first = next(iter(shapes), ())
     labels = [first[1:]] * (first[:1] > (1,)) + [first[:-1]] * (first[-1:] > (1,))
     tried = [*shapes, *labels, *(spec.shape for spec in trial.inputs.values()), ()]
-    if target_shape is not None:
-        labels, tried = [], [plain_shape(target_shape)]
+    if target is not None:
+        yield from filter(accepts, [replace(loss, target=target)])
+        labels, tried = [], [target.shape]
 
     def with_both_dtypes(shape: tuple[int, ...]) -> list[Loss]:
         return [replace(loss, target=TensorSpec(shape, each)) for each in (DTYPE, INTEGER_DTYPE)]
@@ -228,6 +307,8 @@ def _accepted(
         tried = [(), *tried]
     for shape in dict.fromkeys(tried):
         yield from filter(accepts, with_both_dtypes(shape))
+    for shape in dict.fromkeys(tried):
+        yield from filter(accepts, [replace(loss, target=TensorSpec(shape, "bool"))])
 
 
 # Several outputs
@@ -283,11 +364,13 @@ class _LossOfOutput(nn.Module):
     def __init__(self, loss: Loss, result: Any) -> None:
         super().__init__()
         self.root, self._parts = loss.function, loss.parts
+        self._dtype = getattr(torch, loss.target.dtype)
         self._filled = partial(_with_tensors, loss.taken(result))
 
     def forward(self, output: Tensor, target: Tensor) -> list[Tensor]:
         tensors = iter(self._split(output) if self._parts else [output])
         result = self._filled(lambda _: next(tensors))
+        target = target.to(self._dtype)
         assert self.root is not None
         with Traceable():
             return [self.root(result, target).float().reshape(())]
@@ -311,16 +394,12 @@ def loss_node(loss: Loss, trial: Trial, output: Op) -> dict[str, Any]:
         if parts:
             raise parts[0].refusal("gives the output, which must be float32 with the batch first")
         config = {key: each for key, each in loss.described.items() if key != "type"}
-        tokens = any(spec.dtype == INTEGER_DTYPE for spec in trial.inputs.values())
-        if loss.described.get("type") == "CrossEntropyLoss" and tokens and len(output.sample) > 1:
-            config.setdefault("class_dim", -1)
         return {"type": loss.described.get("type", ""), "config": config}
     wrapper = _LossOfOutput(loss, trial.result)
     tensors = Tensors(loss.function if isinstance(loss.function, nn.Module) else nn.Module())
-    specs = {"output": TensorSpec(tuple(output.sample)), TARGET: loss.target}
+    specs = {"output": TensorSpec(tuple(output.sample)), TARGET: as_sent(loss.target)}
     try:
-        small, large = (capture(wrapper, zeros_for(specs, size), tensors) for size in trial.sizes)
-        forward = for_any_batch(small, large, trial.sizes)
+        forward = for_any_batch(wrapper, specs, tensors, trial)
     except SpecError as error:
         raise SpecError(f"the loss: {str(error).replace(' in the forward', '', 1)}") from None
     used = {op.args["name"]: op for op in forward.ops if op.name == INPUT}

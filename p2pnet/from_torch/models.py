@@ -16,7 +16,8 @@ from torch import Tensor, nn
 
 from p2pnet.compute.state import BUFFER, PARAM, encode_state
 from p2pnet.errors import SpecError
-from p2pnet.from_torch.capture import Forward, Tensors, capture
+from p2pnet.from_torch.capture import Forward, Tensors
+from p2pnet.from_torch.example import read_example
 from p2pnet.from_torch.layers import Recognizer
 from p2pnet.from_torch.losses import Loss, find_loss, joined, loss_in_trial, loss_node
 from p2pnet.from_torch.nodes import Nodes
@@ -25,17 +26,28 @@ from p2pnet.from_torch.partition import Part, partition, portable_ops, with_upda
 from p2pnet.from_torch.tracing import Traceable
 from p2pnet.from_torch.trial import (
     Trial,
+    as_sent,
     input_shapes,
+    plain_shape,
+    possible_inputs,
     random_states_kept,
     run_trial,
     trained_keys,
     training_copy,
-    zeros_for,
 )
 from p2pnet.from_torch.variants import for_any_batch, for_both_modes
 from p2pnet.from_torch.weight_names import keys_of
+from p2pnet.graph.catalogue.operator_graphs import program_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.settings import DTYPE, INTEGER_DTYPE
+from p2pnet.graph.settings import (
+    BATCH_MAX,
+    DTYPE,
+    INTEGER_DTYPE,
+    SMALL_DTYPES,
+    TARGET,
+    TensorSpec,
+    dtypes_text,
+)
 from p2pnet.hops.tensors import Array
 
 
@@ -50,6 +62,7 @@ def spec_and_loss(
     name: str,
     loss: Any,
     optimizer: Mapping[str, Any],
+    example: Any = None,
     input_shape: object = None,
     target_shape: Sequence[int] | None = None,
     blocks: Sequence[str] = (),
@@ -62,10 +75,10 @@ def spec_and_loss(
 
     Args:
         loss: a type, a mapping with `type` and torch's settings, or a function of the forward's
-            result and the target. If inputs are tokens and predictions are [tokens, classes],
-            CrossEntropyLoss takes the last dimension as classes.
-        input_shape: the shape of one sample, or one shape per argument name of the forward. It may
-            be omitted if the first layer implies it.
+            result and the target.
+        example: a batch (x, y), whose shapes and dtypes the network takes.
+        input_shape: without it, the shape of one sample, or one shape per argument name of the
+            forward. It may be omitted if the first layer implies it.
         target_shape: likewise, if it is not that of an output, of its classes, or of an input.
         blocks: modules that each begin a group.
         fuse: without `blocks`, group cheap operations with their inputs, so that they share a host.
@@ -76,10 +89,19 @@ def spec_and_loss(
     """
     check_parameters(model)
     with random_states_kept():
-        trial = run_trial(model, input_shapes(model, input_shape))
-        objective = find_loss(loss, trial, target_shape)
+        largest = _largest_batch(settings)
+        if example is None:
+            trial = run_trial(model, possible_inputs(input_shapes(model, input_shape)), [largest])
+            target = None if target_shape is None else TensorSpec(plain_shape(target_shape))
+        elif input_shape is None and target_shape is None:
+            form = read_example(model, example)
+            trial = run_trial(model, [form.inputs], [min(form.size, largest), largest])
+            target = form.target
+        else:
+            raise SpecError("the example has the shapes: leave out input_shape and target_shape")
+        objective = find_loss(loss, trial, target)
         trained = trained_keys(trial.model, [loss_in_trial(objective, trial)])
-        wrapper = _Outputs(training_copy(model), list(trial.inputs), objective)
+        wrapper = _Outputs(training_copy(model), trial.inputs, objective)
         tensors = Tensors(wrapper.root)
         forward = _captured(wrapper, trial, tensors)
         joining = joined(forward.outputs)
@@ -101,7 +123,7 @@ def spec_and_loss(
     spec: dict[str, Any] = {
         "name": name,
         "inputs": {
-            ids[argument]: {"shape": list(given.shape), "dtype": given.dtype}
+            ids[argument]: {"shape": list(given.shape), "dtype": as_sent(given).dtype}
             for argument, given in trial.inputs.items()
         },
         "nodes": nodes.specs,
@@ -112,7 +134,19 @@ def spec_and_loss(
     }
     if cut_every is not None:
         spec["cut_every"] = cut_every
+    taken = {ids[argument]: given.dtype for argument, given in trial.inputs.items()}
+    if objective.function is not None and program_of(last["config"]).uses(1):
+        taken[TARGET] = objective.target.dtype
+    if small := {name: [dtype] for name, dtype in taken.items() if dtype in SMALL_DTYPES}:
+        spec["data_dtypes"] = dtypes_text(small)
     return spec, objective
+
+
+def _largest_batch(settings: Mapping[str, Any]) -> int:
+    """In rounds, `batch_max` does not limit the batches. The compiler refuses an invalid one."""
+    limit = settings.get("batch_max")
+    is_limited = isinstance(limit, int) and not settings.get("rounds")
+    return min(settings["batch_max"], BATCH_MAX) if is_limited else BATCH_MAX
 
 
 def check_parameters(model: nn.Module) -> None:
@@ -128,27 +162,26 @@ def check_parameters(model: nn.Module) -> None:
 
 
 class _Outputs(nn.Module):
-    """A model whose forward takes its inputs in order, and returns the tensors for the loss."""
+    """A model whose forward takes its inputs `as_sent`, and returns the tensors for the loss."""
 
-    def __init__(self, root: nn.Module, names: Sequence[str], loss: Loss) -> None:
+    def __init__(self, root: nn.Module, inputs: Mapping[str, TensorSpec], loss: Loss) -> None:
         super().__init__()
-        self.root, self._names, self._outputs = root, names, loss.outputs
+        self.root, self._inputs, self._outputs = root, inputs, loss.outputs
 
-    def forward(self, *inputs: Tensor) -> list[Tensor]:
+    def forward(self, *sent: Tensor) -> list[Tensor]:
+        inputs = {
+            name: tensor.to(getattr(torch, spec.dtype))
+            for (name, spec), tensor in zip(self._inputs.items(), sent, strict=True)
+        }
         with Traceable():
-            return self._outputs(self.root(**dict(zip(self._names, inputs, strict=True))))
+            return self._outputs(self.root(**inputs))
 
 
 def _captured(wrapper: _Outputs, trial: Trial, tensors: Tensors) -> Forward:
     """The forward for any batch, in both modes. Leaves the wrapper in eval mode."""
-
-    def in_this_mode() -> Forward:
-        small, large = (capture(wrapper, zeros_for(trial.inputs, n), tensors) for n in trial.sizes)
-        return for_any_batch(small, large, trial.sizes)
-
-    training = in_this_mode()
-    wrapper.eval()
-    return for_both_modes(training, in_this_mode())
+    sent = {name: as_sent(spec) for name, spec in trial.inputs.items()}
+    training = for_any_batch(wrapper, sent, tensors, trial)
+    return for_both_modes(training, for_any_batch(wrapper.eval(), sent, tensors, trial))
 
 
 def _parts(

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from p2pnet.graph.settings import INTEGER_DTYPE, TensorSpec
+from p2pnet.graph.settings import DTYPE, TensorSpec
 
 Batch = Mapping[str, Tensor]  # a network's inputs, and its target
 
@@ -50,13 +50,16 @@ class RandomBatches:
         return True
 
     def _choices(self, name: str) -> tuple[_Values, ...]:
+        if self._tensors[name].dtype == "bool":
+            return (2, 1)
         if "mask" in name:
             return (2,)
-        return _INTEGERS if self._tensors[name].dtype == INTEGER_DTYPE else _FLOATS
+        return _FLOATS if self._tensors[name].dtype == DTYPE else _INTEGERS
 
-    def _all(self, floats: _Values, integers: _Values) -> dict[str, _Values]:
+    def _all(self, floats: _Values, integers: int) -> dict[str, _Values]:
+        by_dtype = {DTYPE: floats, "bool": min(integers, 2)}
         return {
-            name: integers if spec.dtype == INTEGER_DTYPE else floats
+            name: by_dtype.get(spec.dtype, integers)
             for name, spec in self._tensors.items()
             if len(self._choices(name)) > 1
         }
@@ -68,6 +71,8 @@ class RandomBatches:
             found = torch.randint(values, shape, generator=self._generator)
             # Every batch has the largest value, and no sample is masked entirely.
             found.view(size if spec.shape else 1, -1)[:, 0] = values - 1
+            if spec.dtype == "bool" and spec.shape:  # True may also be what is masked
+                found.view(size, -1)[:, 1:2] = 0
         elif values == "normal":
             found = torch.randn(shape, generator=self._generator, dtype=torch.float32)
         else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import random
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -117,6 +118,18 @@ class Reference:
             self.failure = "its loss or a gradient is NaN or infinity"
             return None
         return found
+
+    def activations(self, batch: Batch, *, trains: bool) -> list[Tensor] | None:
+        """The `sample` of each layer's output, and of the result. None if the forward fails."""
+        self._running, self._layers = [], {}
+        given = {name: tensor.clone() for name, tensor in batch.items()}
+        with self._in_mode(trains), self._keeping_buffers(), SameNoise(0), torch.no_grad():
+            try:
+                with _NoTensorHooks(self._running), warnings.catch_warnings(action="ignore"):
+                    output = self._call(self.module, given, trains)
+            except Exception:  # of the user's code
+                return None
+        return [*(values for _, values in self._layers.values()), sample(output)]
 
     def run_perturbed(self, batch: Batch, seed: int, *, trains: bool) -> Results | None:
         """Like `run`, with weights, inputs and layers' outputs that differ as if by rounding."""

@@ -10,10 +10,10 @@ import inspect
 import logging
 import os
 import random
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import combinations, islice
+from itertools import combinations, islice, product
 from traceback import extract_tb
 from typing import Any
 
@@ -30,8 +30,8 @@ log = logging.getLogger(__name__)
 
 _OWN_DIRECTORIES = tuple(os.path.dirname(file) + os.sep for file in (torch.__file__, __file__))
 _BATCH_SIZES = (5, 11, 13, 17, 19, 23, 29, 31)
-_DTYPE_TRIALS_MAX = 64
-_WANTS_INTEGERS = ("Long", "indices", "index tensor", "int64")  # in torch's errors
+_DTYPE_TRIALS_MAX = 128
+_WANTS_INTEGERS = ("Long", "indices", "index tensor", "int64", "bool", "Bool")  # in torch's errors
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,9 @@ class Trial:
     """A forward pass of a copy of the module.
 
     Attributes:
+        inputs: with the dtypes in which the forward takes them; see `as_sent`.
         sizes: two batch sizes that are not a length of any input.
+        larger_sizes: further ones, for which the network must hold.
         result: what the forward returned for the first.
         attention: by path, the arguments of the nn.MultiheadAttention modules.
     """
@@ -49,6 +51,7 @@ class Trial:
     sizes: tuple[int, int]
     result: Any
     attention: dict[str, dict[str, Any]]
+    larger_sizes: Sequence[int]
 
 
 def training_copy(model: nn.Module) -> nn.Module:
@@ -73,29 +76,50 @@ def zeros_for(inputs: Mapping[str, TensorSpec], samples: int) -> dict[str, Tenso
     }
 
 
-def run_trial(model: nn.Module, shapes: Mapping[str, tuple[int, ...]]) -> Trial:
-    """Finds the fewest inputs that must be integers for the forward to work. Raises SpecError."""
-    lengths = {length for shape in shapes.values() for length in shape}
+def as_sent(spec: TensorSpec) -> TensorSpec:
+    """A tensor's form in a network, which sends booleans and all integers as int64."""
+    return TensorSpec(spec.shape, DTYPE if spec.dtype == DTYPE else INTEGER_DTYPE)
+
+
+def possible_inputs(shapes: Mapping[str, tuple[int, ...]]) -> list[dict[str, TensorSpec]]:
+    """Inputs of these shapes: first with the fewest booleans, and then the fewest integers."""
+    subsets = (each for count in range(len(shapes) + 1) for each in combinations(shapes, count))
+    choices = (
+        dict(zip(names, dtypes, strict=True))
+        for names in subsets
+        for dtypes in product((INTEGER_DTYPE, "bool"), repeat=len(names))
+    )
+    likeliest = islice(choices, _DTYPE_TRIALS_MAX)
+    return [
+        {name: TensorSpec(shape, dtypes.get(name, DTYPE)) for name, shape in shapes.items()}
+        for dtypes in sorted(likeliest, key=lambda each: [*each.values()].count("bool"))
+    ]
+
+
+def run_trial(
+    model: nn.Module,
+    possible: Sequence[dict[str, TensorSpec]],
+    batch_sizes: Iterable[int],
+) -> Trial:
+    """Finds the first of the possible inputs that the forward takes. Raises SpecError."""
+    shapes = [spec.shape for spec in possible[0].values()]
+    lengths = {length for shape in shapes for length in shape}
     small, large, *_ = sorted(_BATCH_SIZES, key=lengths.__contains__)
+    larger = sorted({size for size in batch_sizes if size > large})
     made, attention, errors = training_copy(model), dict[str, dict[str, Any]](), []
     for path, module in made.named_modules():
         if type(module) is nn.MultiheadAttention:
             _record_calls(module, attention.setdefault(path, {}))
-    subsets = (each for count in range(len(shapes) + 1) for each in combinations(shapes, count))
-    for integers in islice(subsets, _DTYPE_TRIALS_MAX):
-        inputs = {
-            name: TensorSpec(shape, INTEGER_DTYPE if name in integers else DTYPE)
-            for name, shape in shapes.items()
-        }
+    for inputs in possible:
         try:
             with torch.enable_grad(), without_validation():
                 result = made(**zeros_for(inputs, small))
         except Exception as error:
             errors.append(error)
         else:
-            return Trial(made, inputs, (small, large), result, attention)
+            return Trial(made, inputs, (small, large), result, attention, larger)
     other = (each for each in errors if not any(word in str(each) for word in _WANTS_INTEGERS))
-    given = " and ".join(str(list(shape)) for shape in shapes.values())
+    given = " and ".join(str(list(shape)) for shape in shapes)
     cause = next(other, errors[0])
     raise SpecError(
         f"{_failing_layer(made, cause)} fails for samples of {given}: {failure(cause)}"
@@ -197,6 +221,15 @@ def failure(error: BaseException) -> str:
 # Inputs
 
 
+def arguments_of(model: nn.Module) -> list[inspect.Parameter]:
+    """The named arguments of the forward."""
+    return [
+        each
+        for each in inspect.signature(model.forward).parameters.values()
+        if each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)
+    ]
+
+
 def input_shapes(model: nn.Module, shape: Any) -> dict[str, tuple[int, ...]]:
     """Returns the shapes of one sample, keyed by the forward's argument names.
 
@@ -206,11 +239,7 @@ def input_shapes(model: nn.Module, shape: Any) -> dict[str, tuple[int, ...]]:
     Raises:
         SpecError: no shape is given, and the first layer does not imply one.
     """
-    arguments = [
-        each
-        for each in inspect.signature(model.forward).parameters.values()
-        if each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)
-    ]
+    arguments = arguments_of(model)
     positional = [each for each in arguments if each.kind is not each.KEYWORD_ONLY]
     required = [each for each in positional if each.default is each.empty]
     names = [each.name for each in required or positional[:1]]
@@ -222,9 +251,7 @@ def input_shapes(model: nn.Module, shape: Any) -> dict[str, tuple[int, ...]]:
         known = [argument.name for argument in arguments]
         for name in shape:
             if name not in known:
-                raise SpecError(
-                    f"input_shape has {name!r}, but the forward takes {', '.join(known)}"
-                )
+                raise SpecError(f"an input is {name!r}, but the forward takes {', '.join(known)}")
         names = [name for name in known if name in shape]
         if names != sorted(names):
             log.warning(
@@ -242,7 +269,7 @@ def input_shapes(model: nn.Module, shape: Any) -> dict[str, tuple[int, ...]]:
             return {names[0]: plain_shape(getattr(first, attribute))}
     raise SpecError(
         f"the first layer, {type(first).__name__}, does not imply the input's shape: pass "
-        "input_shape=..., the shape of one sample"
+        "example=(x, y), a batch of your data, or input_shape=..., the shape of one sample"
     )
 
 

@@ -2,18 +2,29 @@
 
 torch.export's symbolic shapes would reject `len(x)`, which most models use. So a forward is
 captured for two batch sizes, and the numbers that differ are taken as linear in the batch size.
+Captures for larger batches, up to the largest that the network takes, must confirm that.
 """
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left
+from collections.abc import Mapping
 from dataclasses import replace
 from difflib import SequenceMatcher
 from itertools import zip_longest
 from typing import Any
 
-from p2pnet.from_torch.capture import Forward
+import torch
+from torch import nn
+from torch._subclasses.fake_tensor import FakeTensorMode
+
+from p2pnet.errors import SpecError
+from p2pnet.from_torch.capture import Forward, Tensors, capture
 from p2pnet.from_torch.ops import ALIAS, INPUT, IS_TRAINING, STORED, Op, mapped
+from p2pnet.from_torch.trial import Trial, zeros_for
 from p2pnet.graph.catalogue.operator_graphs import Batch, ByMode
+from p2pnet.graph.settings import TensorSpec
 
 _MODE_FLAGS = ("train", "training")
 _OFFSET_MIN = -4  # a line through two points of a parabola starts far lower
@@ -23,7 +34,63 @@ _NOT_LINEAR = (
 )
 
 
-def for_any_batch(small: Forward, large: Forward, sizes: tuple[int, int]) -> Forward:
+def for_any_batch(
+    wrapper: nn.Module, inputs: Mapping[str, TensorSpec], tensors: Tensors, trial: Trial
+) -> Forward:
+    """Captures a wrapper for all batch sizes; see `capture`. Raises SpecError."""
+    small, large = (capture(wrapper, zeros_for(inputs, size), tensors) for size in trial.sizes)
+    forward = _generalized(small, large, trial.sizes)
+
+    def refusal(size: int, advice: str = "") -> SpecError | None:
+        with FakeTensorMode():  # without memory
+            batch = zeros_for(inputs, size)
+        try:
+            op = _first_difference(forward, capture(wrapper, batch, tensors), size)
+        except SpecError as error:
+            return SpecError(f"for a batch of {size}, {error}{advice}")
+        return None if op is None else op.refusal(f"{_NOT_LINEAR}{advice}")
+
+    if (wrong := next(filter(refusal, trial.larger_sizes), None)) is None:
+        return forward
+    sizes = range(trial.sizes[1] + 1, wrong + 1)
+    first = sizes[bisect_left(sizes, True, key=lambda size: bool(refusal(size)))]
+    if _fails(wrapper, inputs, first):  # so torch has no result from which the network could differ
+        return forward
+    error = refusal(first, f", or submit with batch_max={first - 1}")
+    assert error is not None
+    raise error
+
+
+def _fails(wrapper: nn.Module, inputs: Mapping[str, TensorSpec], size: int) -> bool:
+    """Whether the user's code refuses a batch of that size, as a table with a row for each does."""
+    try:
+        with torch.no_grad():
+            wrapper(*zeros_for(inputs, size).values())
+    except Exception as error:
+        return "memory" not in str(error)
+    return False
+
+
+def _first_difference(general: Forward, other: Forward, size: int) -> Op | None:
+    """The first op of a generalized capture that does not hold in the capture for `size`."""
+    twins = dict(zip(general.ops, other.ops, strict=False))
+
+    def holds(one: Any, given: Any) -> bool:
+        if isinstance(one, list | tuple) and isinstance(given, list | tuple):
+            return len(one) == len(given) and all(map(holds, one, given))
+        if isinstance(one, Batch) and isinstance(given, int | float):
+            return math.isclose(one.at(size), given, rel_tol=1e-12)
+        return twins.get(one) is given if isinstance(one, Op) else _equal(one, given)
+
+    for op, twin in zip_longest(general.ops, other.ops):
+        if op is None or twin is None or op.name != twin.name:
+            return op or twin
+        if not holds([op.shape, *op.args.values()], [twin.shape, *twin.args.values()]):
+            return op
+    return None if holds(general.outputs, other.outputs) else general.outputs[0]
+
+
+def _generalized(small: Forward, large: Forward, sizes: tuple[int, int]) -> Forward:
     """Generalizes the captures for two batch sizes, in the ops of `small`. Raises SpecError."""
     twins = dict(zip(small.ops, large.ops, strict=False))
 

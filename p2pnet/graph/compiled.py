@@ -245,6 +245,10 @@ class CompiledGraph(Settings):
             return self._by_id[ref].output
         return self.target if ref == TARGET else self.inputs[ref]
 
+    def taken_dtype(self, name: str) -> str:
+        """The dtype in which its module takes an input or "y". Small integers travel as int64."""
+        return next(iter(self.dtypes_of(name)), self.tensor(name).dtype)
+
     def cache_bytes(self, vnode: str) -> int:
         """The size of a VNode's KV cache per token."""
         node = self._by_id[vnode]

@@ -16,7 +16,7 @@ from p2pnet.graph.settings import FORWARD_ONLY, TRAIN, WEIGHTS, Settings
 
 _KEPT = (  # the settings that a frozen network keeps; the others only concern training
     "learning", "seed", "micro_batches", "batch_max", "codec", "may_train", "may_infer",
-    "may_export", "context", "weights", "tokenizer",
+    "may_export", "context", "weights", "tokenizer", "data_dtypes", "exact_target",
 )  # fmt: skip
 
 

@@ -55,6 +55,8 @@ TARGET = "y"  # the name of the loss's second input
 DTYPE = "float32"  # for everything except tokens and class targets
 INTEGER_DTYPE = "int64"  # for those
 DTYPE_BYTES = {"float32": 4, "int64": 8}
+SMALL_DTYPES = ("bool", "uint8", "int8", "int16", "int32")  # data may have them; sent as int64
+DATA_DTYPES = (DTYPE, INTEGER_DTYPE, *SMALL_DTYPES)
 
 _UNCHECKED = " (a public swarm checks unless you accept unverified results with check: off)"
 _DATASET = re.compile("[0-9a-f]{32}")
@@ -135,6 +137,10 @@ class Settings:
             format `weights`. `batch_max` then only limits inference. See `p2pnet.graph.packed`.
         target_modules: the names by which its adapters were selected, separated by spaces; "": all
             that can be. See `p2pnet.graph.target_modules`.
+        data_dtypes: for a network from a torch module; see `dtypes_of`. "x:uint8,bool y:float32".
+        exact_target: its loss gives another result for a target with a dimension of length 1 more
+            or less, so targets are never reshaped.
+        batch_min: the smallest batch for which it computes what its module does.
     """
 
     learning: str = CHAIN
@@ -168,6 +174,18 @@ class Settings:
     plans_steps: bool = False
     max_length: int = 0
     target_modules: str = ""
+    data_dtypes: str = ""
+    exact_target: bool = False
+    batch_min: int = 1
+
+    def dtypes_of(self, name: str) -> tuple[str, ...]:
+        """The dtypes that data for an input or the target may have; empty for any.
+
+        The first is the one in which the module gets it. The module treats the others alike, or
+        does not take them at all, so that converting them changes no meaning.
+        """
+        entries = (entry.partition(":") for entry in self.data_dtypes.split())
+        return next((tuple(dtypes.split(",")) for key, _, dtypes in entries if key == name), ())
 
     @property
     def is_packed(self) -> bool:
@@ -297,6 +315,9 @@ class Settings:
             raise SpecError(f"tokenizer must be the id of a dataset, not {self.tokenizer[:80]!r}")
         if not _MODULE_NAMES.fullmatch(self.target_modules):
             raise SpecError(f"target_modules must name modules, not {self.target_modules[:80]!r}")
+        for entry in self.data_dtypes.split():
+            if not {*entry.partition(":")[2].split(",")} <= {*DATA_DTYPES}:
+                raise SpecError(f"data_dtypes must be like x:uint8,bool, not {entry[:80]!r}")
         if self.experts == TRAIN and (self.learning != CHAIN or self.staleness):
             raise SpecError("experts: train needs learning: chain and a staleness of 0")
         self._check_rounds()
@@ -343,6 +364,21 @@ class Settings:
                 raise SpecError(f"a network that trains in rounds has no {setting}, as {why}")
 
 
+DATA_LIMITS = ("data_dtypes", "exact_target", "batch_min")  # found by checking a torch module
+
+
+def dtypes_text(dtypes: Mapping[str, Sequence[str]]) -> str:
+    """`Settings.data_dtypes`, given the dtypes by the names of tensors."""
+    return " ".join(f"{name}:{','.join(dtypes[name])}" for name in sorted(dtypes))
+
+
+def data_dtype(dtype: str) -> str:
+    """The one of `DATA_DTYPES` that stands for a dtype of numpy or torch."""
+    if dtype in DATA_DTYPES:
+        return dtype
+    return DTYPE if "float" in dtype else INTEGER_DTYPE
+
+
 def usual_momentum(optimizer: str) -> float:
     """The default of `Settings.round_momentum`. Muon does better with a higher inner rate."""
     return 0.6 if optimizer == MUON else Settings().round_momentum
@@ -363,6 +399,7 @@ _RANGES = (
     ("lanes", 1, MICRO_BATCHES_MAX, "a whole number"),
     ("cut_every", 1, SNAPSHOT_EVERY_MAX, "a number of steps"),
     ("keep", KEEP_MIN, KEEP_MAX, "a number of commits"),
+    ("batch_min", 1, BATCH_MAX, "a number of samples"),
     ("batch_max", 1, BATCH_MAX, "a number of samples"),
     ("staleness", 0, STALENESS_MAX, "a number of steps"),
     ("context", 0, CONTEXT_MAX, "a number of tokens"),

@@ -282,6 +282,9 @@ class _Spec(_Model):
     access: dict[StrictStr, Any] = Field(default_factory=dict)
     rounds: _Rounds | None = None
     max_length: StrictInt = _DEFAULTS.max_length
+    data_dtypes: StrictStr = _DEFAULTS.data_dtypes
+    exact_target: StrictBool = _DEFAULTS.exact_target
+    batch_min: StrictInt = _DEFAULTS.batch_min
 
 
 def load_spec(

@@ -69,8 +69,9 @@ def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
     least = batching_of(graph).smallest_batch(size)
     if size < least:
         cause = "the data has" if samples < least else "the batch size is"
+        each = "a sample" if graph.batch_min == 1 else f"{graph.batch_min} samples"
         raise UsageError(
-            f"there is nothing to train on: a batch of {graph.name} needs a sample for each of its "
+            f"there is nothing to train on: a batch of {graph.name} needs {each} for each of its "
             f"micro_batches, so at least {least}, but {cause} {size}"
         )
     if size > mode_of(graph).batch_max and not strategy_of(graph).hosts_read_data:

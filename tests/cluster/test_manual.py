@@ -140,6 +140,7 @@ import p2pnet, torch
 from torch import nn
 client = p2pnet.Client()
 model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(3600, 10))
+images, labels = torch.randn(40, 3, 32, 32), torch.randint(10, (40,))
 """
     assert "Sequential" in reader.python(f"{given}{program}\nprint(type(model).__name__)").out
 

@@ -397,3 +397,10 @@ def test_workbook_gives_its_first_nonempty_sheet_at_full_precision(
     path.write_bytes(b"PK no workbook")
     with pytest.raises(UsageError, match="cannot be read"):
         open_data(str(path))
+
+
+def test_samples_are_not_reshaped_to_another_layout() -> None:
+    images = np.zeros((2, 4, 4, 3), np.float32)
+    assert fit_inputs(images, (3, 4, 4), "float32").shape == images.shape
+    assert fit_inputs(images[..., :1], (1, 4, 4), "float32").shape == (2, 1, 4, 4)
+    assert fit_inputs(images.reshape(2, -1), (3, 4, 4), "float32").shape == (2, 3, 4, 4)

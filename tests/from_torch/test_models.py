@@ -90,7 +90,7 @@ def test_all_uses_of_a_layer_are_in_one_node() -> None:
     ("model", "why"),
     [
         (nn.Sequential(), "no layers"),
-        (nn.Sequential(nn.ReLU(), nn.Linear(6, 3)), "pass input_shape="),
+        (nn.Sequential(nn.ReLU(), nn.Linear(6, 3)), "pass example=.* or input_shape="),
         (nn.Sequential(nn.Linear(6, 8), nn.Conv1d(1, 1, 1)), "layer 1 fails"),
     ],
 )

@@ -179,7 +179,7 @@ def test_target_is_not_one_that_only_broadcasts() -> None:
         nn.Conv2d(1, 1, 1), lambda out, y: (out - y).abs().mean(), input_shape=(1, 4, 4)
     )
     assert graph.target.shape == (1, 4, 4)
-    with pytest.raises(UsageError, match=r"not \[2\]: .* submit it with target_shape="):
+    with pytest.raises(UsageError, match=r"not \[2\]: .* again with example="):
         fitted(graph, "y", np.zeros((3, 2), np.float32))
 
 
@@ -226,7 +226,7 @@ def test_network_that_mixes_samples_is_not_split() -> None:
     [
         (nn.Bilinear(3, 3, 1), {}, "the loss has the parameter weight, .* move it into the model"),
         (nn.MSELoss(reduction="none"), {}, "must return one number for a batch"),
-        (lambda out, y: (out - y[:, 9, 9]).sum(), {}, "the loss fails .* pass target_shape="),
+        (lambda out, y: (out - y[:, 9, 9]).sum(), {}, "the loss fails .* pass example="),
         (3, {}, "int is not a loss"),
         ("MSELoss", {"blocks": ["body"]}, "blocks has 'body', which is not a module"),
         ("MSELoss", {"lanes": 2, "replicas": 2}, "changes buffers .* needs micro_batches: 1"),
