@@ -2,7 +2,10 @@
 
 A seed composes a module, a loss and an optimizer. Half of the seeds add something that hosts cannot
 do. The others must be accepted, and after eight steps on two hosts have the weights and outputs of
-plain torch. The short form has 12 seeds, which cover every part; as written, there are 240.
+plain torch. The short form has 14 seeds, which cover every part; as written, there are 240.
+
+The data's dtype, shape and batch sizes are drawn independently of the model, which is submitted
+without an example. If its data is refused, the advice to submit it with one must work.
 
 Hosts also get operator graphs with an unlisted operator or false shapes, from an orchestrator that
 checks nothing.
@@ -19,7 +22,7 @@ from unittest import mock
 
 import pytest
 import torch
-from composed_models import CLASSES, LOSSES, WIDTH, Composed
+from composed_models import LOSSES, WIDTH, Composed, batches_of
 from memory_client import InMemory, MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
@@ -29,30 +32,37 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pnet.client import submission
 from p2pnet.compute.layers.operator_graph import OperatorGraph
-from p2pnet.errors import P2PNetError, SpecError
-from p2pnet.from_torch import conversion
+from p2pnet.errors import P2PNetError, SpecError, UsageError
+from p2pnet.from_torch import check, conversion
 from p2pnet.from_torch.random_batches import SameNoise
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator import orchestrator_shell
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-SIZES = (6, 6, 6, 16, 16, 6, 6, 3)  # none that the converter or its check tries first
+STEPS = 8
 
 
 async def run_seed(tmp_path: Path, seed: int) -> None:
     model = Composed(seed)
     loss, optimizer = LOSSES[model.loss_name], model.new_optimizer()
-    batches = [(torch.randn(size, WIDTH), torch.randint(CLASSES, (size,))) for size in SIZES]
+    batches = batches_of(seed, STEPS)
+    options: dict[str, Any] = {"loss": loss, "optimizer": optimizer, "hosts_min": 2}
     async with MemorySwarm(tmp_path, "ab") as swarm, InMemory(swarm, tmp_path) as client:
         try:
-            net = await client.submit(model, loss=loss, optimizer=optimizer, hosts_min=2)
+            net = await client.submit(model, input_shape=(WIDTH,), **options)
         except SpecError as error:
             if model.cause and re.search(model.cause, str(error)):
                 return
             raise
         with SameNoise(seed):
-            await net.train(batches, epochs=1)
+            try:
+                await net.train(batches, epochs=1)
+            except UsageError as error:
+                if "example=" not in str(error):
+                    raise
+                net = await client.submit(model, name="again", example=batches[0], **options)
+                await net.train(batches, epochs=1)
             for x, y in batches:
                 optimizer.zero_grad()
                 loss(model(x), y).backward()  # type: ignore[no-untyped-call]
@@ -64,7 +74,7 @@ async def run_seed(tmp_path: Path, seed: int) -> None:
     assert not model.cause
 
 
-@pytest.mark.parametrize("seed", range(240 if SCALE.as_written else 12))
+@pytest.mark.parametrize("seed", range(240 if SCALE.as_written else 14))
 async def test_r42_trains_as_in_torch_or_is_refused(tmp_path: Path, seed: int) -> None:
     await run_seed(tmp_path, seed)
 
@@ -138,7 +148,15 @@ async def test_mutant_that_believes_declared_shapes(tmp_path: Path) -> None:
 
 async def test_mutant_that_believes_the_conversion(tmp_path: Path) -> None:
     with (
-        mock.patch.object(conversion, "check_conversion"),
+        mock.patch.object(conversion, "check_conversion", return_value={}),
         pytest.raises(AssertionError, match="differs from torch"),
     ):
         await run_seed(tmp_path, 1)
+
+
+async def test_mutant_that_converts_any_dtype(tmp_path: Path) -> None:
+    with (
+        mock.patch.object(check, "limits_of_data", return_value={}),
+        pytest.raises(AssertionError, match="differs from torch"),
+    ):
+        await run_seed(tmp_path, 16)

@@ -1,4 +1,4 @@
-"""Modules, losses and optimizers that a seed composes from what users' own models contain."""
+"""Modules, losses and optimizers that a seed composes like users' own, and their data."""
 
 from __future__ import annotations
 
@@ -115,7 +115,36 @@ UNSUPPORTED: dict[str, tuple[Callable[[], nn.Module], str]] = {
         lambda: Function(lambda m, x: x if random.random() < 0.9999 else -x),
         "random numbers",
     ),
+    "groups of 16": (
+        lambda: Function(lambda m, x: torch.cat([each - each.mean(0) for each in x.split(16)])),
+        "batch_max=16",
+    ),
 }
+
+
+# How a model reads its samples, whatever their dtype.
+READERS: dict[str, Callable[[Tensor], Tensor]] = {
+    "numbers": lambda x: x.float(),
+    "pixels": lambda x: x / 255 if x.dtype == torch.uint8 else x.float(),
+    "ids": lambda x: (x.long() % 101).float(),
+    "mask": lambda x: (~x).float() if x.dtype == torch.bool else x.float(),
+    "audio": lambda x: x if x.is_floating_point() else x / 32768,
+}
+SAMPLES: dict[str, Callable[[tuple[int, ...]], Tensor]] = {
+    "float32": torch.randn,
+    "uint8": lambda shape: torch.randint(256, shape, dtype=torch.uint8),
+    "bool": lambda shape: torch.rand(shape) < 0.5,
+    "large int64": lambda shape: torch.randint(10**8, 10**9, shape),
+    "int16": lambda shape: torch.randint(-9999, 9999, shape, dtype=torch.int16),
+}
+
+
+def batches_of(seed: int, count: int) -> list[tuple[Tensor, Tensor]]:
+    """Batches whose dtype, shape and sizes do not depend on the model of that seed."""
+    rng = random.Random(f"data {seed}")
+    draw, shape = rng.choice([*SAMPLES.values()]), rng.choice([(WIDTH,), (WIDTH,), (2, WIDTH // 2)])
+    sizes = [rng.randint(3, rng.choice((16, 64))) for _ in range(count)]
+    return [(draw((size, *shape)), torch.randint(CLASSES, (size,))) for size in sizes]
 
 
 def _focal(logits: Tensor, y: Tensor) -> Tensor:
@@ -174,12 +203,13 @@ class Composed(nn.Module):
         rng.shuffle(blocks)
         self.stem, self.blocks = _linear(), nn.Sequential(*blocks)
         self.head = nn.Linear(WIDTH, CLASSES)
+        self.reader_name = [*READERS][turn % len(READERS)]
         self.loss_name = [*LOSSES][turn % len(LOSSES)]
         self.parameters_name = "all" if kind else [*PARAMETERS][turn % len(PARAMETERS)]
         self.optimizer_name = [*OPTIMIZERS][turn % len(OPTIMIZERS)]
 
     def forward(self, x: Tensor) -> Any:
-        features = self.blocks(self.stem(x))
+        features = self.blocks(self.stem(READERS[self.reader_name](x).flatten(1).sin()))
         logits = self.head(features)
         return (logits, features) if self.loss_name == "two outputs" else logits
 
@@ -187,4 +217,5 @@ class Composed(nn.Module):
         return OPTIMIZERS[self.optimizer_name](PARAMETERS[self.parameters_name](self))
 
     def extra_repr(self) -> str:
-        return f"{self.names}, {self.loss_name}, {self.optimizer_name} of {self.parameters_name}"
+        optimizer = f"{self.optimizer_name} of {self.parameters_name}"
+        return f"{self.reader_name}, {self.names}, {self.loss_name}, {optimizer}"
