@@ -181,7 +181,7 @@ def _what_next(graph: CompiledGraph) -> str:
 @click.command(cls=Command, example="revert digits --list")
 @click.argument("name")
 @click.option(
-    "--to", type=Integer(1), default=None, metavar="STEP", show_default="the one before the last",
+    "--to", type=Integer(0), default=None, metavar="STEP", show_default="the one before the last",
     help="Return to the commit of this step, and undo all later ones.",
 )  # fmt: skip
 @click.option("--list", "only_list", is_flag=True, help="Only list the available commits.")

@@ -31,7 +31,7 @@ async def change_access(
     given: Mapping[str, object],
     *,
     pardoned: Sequence[str] = (),
-    revert_to: int = 0,
+    revert_to: int | None = None,
     revoked: str = "",
 ) -> Access:
     """Signs new access terms and writes them to the network's log. Returns the resulting access.
@@ -59,7 +59,7 @@ async def change_access(
         )
     if revoked:
         access = access.without_tickets(revoked, wall_ms())
-    if given or pardoned or revert_to or revoked:
+    if given or pardoned or revert_to is not None or revoked:
         check_owner(network, owner, "change who may use it" if given else "do that")
         # Must be later than the previous terms, even if this machine's clock is behind.
         before = log_pb2.AccessTerms.FromString(status.access.payload).issued_at_ms

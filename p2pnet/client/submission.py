@@ -36,6 +36,7 @@ from p2pnet.records.access import ANYONE
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.records.policy import Policy
 from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, open_state, store_exists
+from p2pnet.log.entries import inherited_commits
 from p2pnet.v1 import common_pb2, data_pb2, gossip_pb2, log_pb2, orchestrator_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
@@ -112,7 +113,7 @@ async def submit(
         stored: called with each VNode whose state has been uploaded.
         after_upload: uploads whatever else the network needs, after the states.
         inherited: what it takes over from the network whose weights it starts with.
-        inherited_states: the states of the commits of `inherited.job`, by step.
+        inherited_states: the states of its `inherited_commits`, by step.
 
     Raises:
         UsageError: the name is taken, the terms are invalid, or the swarm is too small.
@@ -208,7 +209,7 @@ async def submit(
     for vnode, ref in uploaded.items():
         request.states[vnode].CopyFrom(ref)
         request.states[vnode].holders.extend(p for p in replicators if p not in ref.holders)
-    for commit in request.inherited.job.commits:
+    for commit in inherited_commits(request.inherited):
         for vnode, ref in inherited_refs[commit.step].items():
             commit.states[vnode].CopyFrom(ref)
     others = [peer for peer in candidates if peer != chosen]

@@ -73,7 +73,8 @@ def network_history(
             row |= {"hosts": list(item.entry.claim.hosts), "moved": moved}
             if not item.void:
                 before, term = placement, row["epoch"]
-                _undo(rows, item.entry.claim.from_step)
+                if item.entry.claim.HasField("from_step"):
+                    _undo(rows, item.entry.claim.from_step)
         elif row["kind"] == "commit":
             commit = item.entry.commit
             row |= {"step": commit.step, "feeder": commit.feeder or None, "undone": False}
@@ -90,8 +91,8 @@ def network_history(
 
 
 def _undo(rows: list[dict[str, Any]], from_step: int) -> None:
-    """Marks the commits that a claim rolled back: those after `from_step`, unless that is 0."""
-    for row in rows if from_step else ():
+    """Marks the commits that a claim rolled back: those after `from_step`."""
+    for row in rows:
         if row["kind"] == "commit" and row["step"] > from_step:
             row |= {"undone": True, "kept": False}
 

@@ -48,7 +48,8 @@ def credits(entries: Iterable[log_pb2.LogEntry], graph: CompiledGraph) -> list[l
             case "claim":
                 add_work(claim, steps, commits)
                 claim, steps, commits = entry.claim, 0, 0
-                step = min(step, claim.from_step or step)
+                if claim.HasField("from_step"):
+                    step = min(step, claim.from_step)
                 if claim.genesis.HasField("inherited"):
                     totals, step = _by_peer(claim.genesis.inherited.credits), claim.genesis.step
             case "commit":

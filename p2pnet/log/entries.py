@@ -180,7 +180,7 @@ def _check_claim(claim: log_pb2.Claim) -> None:
     if len(claim.genesis.states) > STATES_MAX:
         raise MalformedError(f"a genesis names at most {STATES_MAX} states")
     _check_states(claim.genesis.states)
-    for commit in claim.genesis.inherited.job.commits:
+    for commit in inherited_commits(claim.genesis.inherited):
         _check_states(commit.states)
     _check_untrained(claim.genesis.inherited.job.untrained)
     if len(claim.genesis.inherited.credits) > HOSTS_MAX or claim.genesis.inherited.verdicts:
@@ -248,6 +248,12 @@ def peek(graph: bytes, key: str) -> object:
     except (ValueError, RecursionError):
         return None
     return content.get(key) if isinstance(content, dict) else None
+
+
+def inherited_commits(inherited: log_pb2.Inheritance) -> list[log_pb2.Commit]:
+    """The earlier commits that a network takes over: its job's, and the start of its last run."""
+    start = [inherited.run_start] if inherited.HasField("run_start") else []
+    return [*inherited.job.commits, *start]
 
 
 def placement_of(claim: log_pb2.Claim) -> dict[str, str]:

@@ -101,7 +101,7 @@ def check_forwarded(signed: common_pb2.Signed, terms: AccessTerms) -> None:
     by = governed(signed)
     if by is None or not terms.charter or not given.charter:
         raise ForgedError("the owner has not delegated access control to a charter")
-    if terms.pardoned or terms.revert_to or terms.revoked != given.revoked:
+    if terms.pardoned or terms.HasField("revert_to") or terms.revoked != given.revoked:
         raise ForgedError("only the owner can pardon hosts, revert commits or revoke tickets")
     if terms.issued_at_ms != max(by.newest.version, given.issued_at_ms + 1):
         raise MalformedError("the time of forwarded terms does not match their list")

@@ -11,7 +11,7 @@ orchestrator can continue the network from the log alone.
 
 If the states of the last commit are lost, a claim may roll back to the commit before it
 (`from_step`), and new commits continue from there. The owner may revert to any commit whose states
-are retained.
+are retained, and to the initial states if the last run began from them.
 
 A checkpoint replaces all entries before it (log compaction). A history that reaches one drops those
 entries, and a history that lacks them starts from the checkpoint.
@@ -73,7 +73,7 @@ from p2pnet.log.jobs import (
     submitter_of,
     void_job,
 )
-from p2pnet.log.moved_jobs import job_of, why_job_is_void
+from p2pnet.log.moved_jobs import job_of, run_start_of, why_job_is_void
 from p2pnet.log.retained_commits import RetainedCommits, retention_of
 from p2pnet.log.trusted_nodes import why_untrusted
 from p2pnet.log.verdicts import last_unexpired_ms, unexpired
@@ -127,11 +127,12 @@ class History:
         self._parsed: records_pb2.Manifest | None = None
         self._placed: tuple[int, Mapping[str, str]] = (0, {})  # cached, with its claim's slot
         self.commits = RetainedCommits()  # valid commits that can be restored
+        self._initial: log_pb2.Commit | None = None  # the genesis, if it is of step 0
         self._frozen: States = {}  # a frozen network's states
         self.journals: tuple[common_pb2.BlobRef, ...] = ()  # of the last commits, for audits
         self.closing: log_pb2.Cancellation | None = None  # set if the owner has closed the network
         self.access: common_pb2.Signed | None = None  # the last access terms
-        self.revert_to = 0  # the step that the next claim reverts to, at the owner's request
+        self.revert_to: int | None = None  # the step that the owner wants the next claim to restore
         self.job: Job | None = None  # the last job
         self.terms = NO_TERMS  # training settings for hosts, from the next claim on
         self.is_complete = True  # False if it started mid-log, without the earlier state
@@ -260,17 +261,10 @@ class History:
             self.orchestrator = entry.claim.orchestrator
             self.manifest = entry.claim.manifest
             self.claims.append((entry.slot, entry.claim))
-            self.revert_to = 0
-            genesis = entry.claim.genesis
+            self.revert_to = None
             if entry.claim.HasField("genesis"):
-                self.commits = RetainedCommits(retention_of(genesis.graph))
-                self._frozen = frozen_states(genesis)
-                self.job = job_of(genesis)
-            if genesis.HasField("access"):
-                self.access = genesis.access
-            if genesis.step:
-                self.commits = self.commits.committed(_genesis_commit(genesis))
-            if entry.claim.from_step:
+                self._start(entry.claim.genesis)
+            if entry.claim.HasField("from_step"):
                 self._return_to(int(entry.claim.from_step))
         elif what == "commit":
             self._add_commit(entry.commit)
@@ -278,12 +272,12 @@ class History:
                 self.journals = (*self.journals, entry.commit.journal)[-JOURNALS_MAX:]
             if self.job is not None:
                 self.job = self.job.committed(entry.commit)
-            self.revert_to = 0
+            self.revert_to = None
         elif what == "access":
             self.access = entry.access.terms
             terms = log_pb2.AccessTerms.FromString(self.access.payload)
             self.verdicts = tuple(v for v in self.verdicts if v.host not in terms.pardoned)
-            self.revert_to = terms.revert_to
+            self.revert_to = terms.revert_to if terms.HasField("revert_to") else None
         elif what == "verdict":
             self.verdicts = (*self.verdicts, entry.verdict)
         elif what == "job":
@@ -298,8 +292,8 @@ class History:
                 self.job = self.job.scored(job.score, self.commit)
             elif self.job is not None and job.HasField("end"):
                 self.job = replace(self.job, end=job.end)
-            if self.revert_to not in self.restorable:
-                self.revert_to = 0  # only the previous job retained that commit
+            if self.revert_to not in self.revertible:
+                self.revert_to = None  # only the previous job retained that commit
         elif what == "checkpoint":
             self._compact(signed, entry.checkpoint)
         else:
@@ -309,9 +303,22 @@ class History:
         self.deciders = self.log_replicas or self.first_replicas
         self.log_replicas = tuple(entry.log_replicas)
 
+    def _start(self, genesis: log_pb2.Genesis) -> None:
+        self.commits = RetainedCommits(retention_of(genesis.graph))
+        self._frozen = frozen_states(genesis)
+        self.job = job_of(genesis)
+        if genesis.HasField("access"):
+            self.access = genesis.access
+        if genesis.step:
+            self.commits = self.commits.committed(_genesis_commit(genesis), run_start_of(genesis))
+        else:
+            self._initial = _genesis_commit(genesis)
+
     def _add_commit(self, commit: log_pb2.Commit) -> None:
         """Makes a commit the last one, and retains the one from which its run began."""
-        start = self.restorable.get(commit.run_start) if commit.run_start else None
+        start = None
+        if commit.HasField("run_start") and commit.run_start < commit.step:
+            start = self.revertible.get(commit.run_start)
         self.commits = self.commits.committed(commit, start)
 
     def _begin(self, job: Job) -> None:
@@ -325,7 +332,7 @@ class History:
     def _return_to(self, step: int) -> None:
         """Undoes the commits after that of `step`."""
         found = self.restorable.get(step)  # may be retained only by a job
-        if found is None and not self.is_complete:
+        if found is None and step and not self.is_complete:
             found = log_pb2.Commit(step=step)
         self.commits = self.commits.back_to(step)
         if found is not None and (self.commit is None or self.commit.step != step):
@@ -508,13 +515,22 @@ class History:
     @property
     def restorable(self) -> dict[int, log_pb2.Commit]:
         """All retained commits, by step."""
-        return {int(commit.step): commit for commit in (*self.kept, *self.commits.commits)}
+        commits = (*self.kept, *self.commits.commits)
+        return {int(commit.step): commit for commit in commits if commit is not self._initial}
+
+    @property
+    def revertible(self) -> dict[int, log_pb2.Commit]:
+        """`restorable`, and the initial states while they are retained. They omit seeded ones."""
+        is_retained = self.commit is None or self.commits.run_start is self._initial
+        if self._initial is None or not is_retained:
+            return self.restorable
+        return {0: self._initial} | self.restorable
 
     @property
     def earlier(self) -> list[int]:
         """The steps of the commits that the owner can revert to."""
         here = 0 if self.commit is None else self.commit.step
-        return sorted(step for step in self.restorable if step < here)
+        return sorted(step for step in self.revertible if step < here)
 
 
 def _genesis_commit(genesis: log_pb2.Genesis) -> log_pb2.Commit:
@@ -524,6 +540,7 @@ def _genesis_commit(genesis: log_pb2.Genesis) -> log_pb2.Commit:
         states=genesis.states,
         untrained=genesis.inherited.job.untrained,
         unverified=genesis.inherited.unverified,
+        run_start=start.step if (start := run_start_of(genesis)) else None,
     )
 
 
@@ -620,8 +637,9 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     try:
         if what == "access":
             issued, _ = open_access(entry.access.terms, history.network_id, manifest.owner)
-            back = log_pb2.AccessTerms.FromString(entry.access.terms.payload).revert_to
-            if back and history.is_complete and back not in history.earlier:
+            terms = log_pb2.AccessTerms.FromString(entry.access.terms.payload)
+            back = terms.revert_to
+            if terms.HasField("revert_to") and history.is_complete and back not in history.earlier:
                 return f"cannot revert to step {back}: no earlier commit of that step is retained"
             last = history.access
             if last and issued <= open_access(last, history.network_id, manifest.owner)[0]:
@@ -654,8 +672,8 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return f"a claim names {len(claim.hosts)} hosts; the owner allows {limits.hosts_max}"
     if not claims_left(history, limits):
         return f"the owner allows {limits.claims_max} claims, and all are used"
-    before = 0 if history.before is None else history.before.step
-    known = claim.from_step in (0, before, history.revert_to)
+    before = None if history.before is None else history.before.step
+    known = not claim.HasField("from_step") or claim.from_step in (before, history.revert_to)
     if not known and history.is_complete:  # otherwise its replicas checked it
         there = f"the commit before the last is of step {before}" if before else "none is before it"
         return f"a claim goes back from the last commit to step {claim.from_step}, but {there}"

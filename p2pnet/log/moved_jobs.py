@@ -58,14 +58,32 @@ def _moved_commits(job: Job, known: States) -> Iterator[log_pb2.Commit]:
     needed = [commit.step for commit in (job.reference, best and best[1]) if commit]
     room = MOVED_STATES_MAX
     for commit in sorted(job.kept, key=lambda each: (each.step not in needed, -each.step)):
-        states = {
-            vnode: ref
-            for vnode, ref in commit.states.items()
-            if vnode not in known or known[vnode].digest != ref.digest
-        }
-        room -= len(states)
+        moved = moved_commit(commit, known)
+        room -= len(moved.states)
         if commit.step in needed or room >= 0:
-            yield log_pb2.Commit(step=commit.step, states=states, unverified=commit.unverified)
+            yield moved
+
+
+def moved_commit(commit: log_pb2.Commit, known: States) -> log_pb2.Commit:
+    """A commit as a genesis with the `known` states inherits it: with the states that differ."""
+    states = {
+        vnode: ref
+        for vnode, ref in commit.states.items()
+        if vnode not in known or known[vnode].digest != ref.digest
+    }
+    return log_pb2.Commit(step=commit.step, states=states, unverified=commit.unverified)
+
+
+def _whole_commit(moved: log_pb2.Commit, genesis: log_pb2.Genesis) -> log_pb2.Commit:
+    states = {**genesis.states, **moved.states}
+    return log_pb2.Commit(step=moved.step, states=states, unverified=moved.unverified)
+
+
+def run_start_of(genesis: log_pb2.Genesis) -> log_pb2.Commit | None:
+    """The commit from which the last run began, if a genesis inherits one."""
+    start = genesis.inherited.run_start
+    is_inherited = genesis.inherited.HasField("run_start") and start.step < genesis.step
+    return _whole_commit(start, genesis) if is_inherited else None
 
 
 def why_job_is_void(genesis: log_pb2.Genesis, manifest: records_pb2.Manifest) -> str:
@@ -93,14 +111,7 @@ def job_of(genesis: log_pb2.Genesis) -> Job | None:
         return None
     moved = genesis.inherited.job
     begin = begun(moved.begin)
-    commits = {
-        commit.step: log_pb2.Commit(
-            step=commit.step,
-            states={**genesis.states, **commit.states},
-            unverified=commit.unverified,
-        )
-        for commit in moved.commits
-    }
+    commits = {commit.step: _whole_commit(commit, genesis) for commit in moved.commits}
     best = best_of(score for score in moved.scores if score.step in commits)
     interrupted = log_pb2.JobEnd(state=INTERRUPTED, detail=NOT_RESUMED)
     return Job(

@@ -32,7 +32,7 @@ def new_claim(
     log_replicas: Sequence[str] = (),
     reason: str = "",
     genesis: log_pb2.Genesis | None = None,
-    from_step: int = 0,
+    from_step: int | None = None,
 ) -> common_pb2.Signed:
     """A claim by which `key` becomes the orchestrator for the next term.
 
@@ -41,7 +41,7 @@ def new_claim(
         standbys: the hosts of each VNode's further replicas.
         log_replicas: the acceptors of the slot after this one.
         genesis: required in a network's first claim, and only allowed there.
-        from_step: the step of an earlier commit to roll back to; 0: keep the last commit.
+        from_step: the step of an earlier commit to roll back to; None: keep the last commit.
     """
     followed = {vnode: peers for vnode, peers in (standbys or {}).items() if peers}
     following = (peer for peers in followed.values() for peer in peers)
@@ -79,7 +79,7 @@ def new_commit(
     contributions: Sequence[log_pb2.Credit] = (),
     untrained: Sequence[range] = (),
     unverified: Sequence[str] = (),
-    run_start: int = 0,
+    run_start: int | None = None,
 ) -> common_pb2.Signed:
     """A commit of a snapshot, in the current term.
 
@@ -151,7 +151,7 @@ def new_access(
     access: Access,
     issued_at_ms: int,
     pardoned: Sequence[str] = (),
-    revert_to: int = 0,
+    revert_to: int | None = None,
     charter: Sequence[bytes] = (),
 ) -> common_pb2.Signed:
     """Signs access terms, with which an owner can also pardon hosts or revert to a commit.

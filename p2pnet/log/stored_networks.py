@@ -50,7 +50,7 @@ def _is_used_adapter(history: History) -> bool:
 
 
 def _is_training(history: History) -> bool:
-    return (history.job is not None and history.job.end is None) or bool(history.revert_to)
+    return (history.job is not None and history.job.end is None) or history.revert_to is not None
 
 
 def is_storable(policy: Policy, history: History) -> bool:

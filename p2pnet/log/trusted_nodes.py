@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from p2pnet.log.entries import inherited_commits
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 #: The holders of each state. Every majority of up to nine trusted nodes then includes one.
@@ -28,7 +29,7 @@ def why_untrusted(entry: log_pb2.LogEntry, manifest: records_pb2.Manifest) -> st
     if not set(entry.log_replicas) <= trusted:
         return "only trusted nodes may replicate the log of a community's network"
     refs = [*entry.claim.genesis.states.values(), *entry.commit.states.values()]
-    for commit in entry.claim.genesis.inherited.job.commits:
+    for commit in inherited_commits(entry.claim.genesis.inherited):
         refs += commit.states.values()
     if entry.commit.HasField("journal"):
         refs.append(entry.commit.journal)

@@ -381,7 +381,7 @@ class Controller:
             if ours is Entry.VERDICT:
                 del network.verdicts[0]
             network.verdicts_changed()
-            if history.revert_to:
+            if history.revert_to is not None:
                 self._recovery.reverted()
             self._write()
 
@@ -423,7 +423,7 @@ class Controller:
         if network.phase not in (Phase.CLAIMING, Phase.READY):
             return None
         # Commit a stored snapshot before a new claim, so that its steps need not be repeated.
-        goes_back = network.rolls_back or network.history.revert_to
+        goes_back = network.rolls_back or network.history.revert_to is not None
         if not goes_back and (commit := self.training.commits.entry()):
             return Entry.COMMIT, commit
         if network.phase is Phase.CLAIMING:

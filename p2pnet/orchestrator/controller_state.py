@@ -193,7 +193,7 @@ class ControllerState:
         if (
             not self.lost.why
             or self.parsed_manifest.state_url
-            or self.history.revert_to
+            or self.history.revert_to is not None
             or self.rolls_back
         ):
             return ()

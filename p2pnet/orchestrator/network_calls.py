@@ -288,7 +288,8 @@ def _permissions_of(log: History) -> Permissions:
 
 def _is_on_disk(state: ControllerState) -> bool:
     """Whether a network is displaced, and need not be loaded for a commit."""
-    return state.displaced and state.history.commit is not None and not state.history.revert_to
+    history = state.history
+    return state.displaced and history.commit is not None and history.revert_to is None
 
 
 def _network_id_in(

@@ -254,7 +254,7 @@ class Recovery:
         """Builds the claim for the chosen placement; None if no claim is possible now."""
         network, history = self._network, self._network.history
         from_step, before = history.revert_to, history.before
-        if network.rolls_back and before is not None:
+        if network.rolls_back and before is not None and before.step:
             from_step = int(before.step)
         if network.lost.certain(network.committed_step, network.now):
             from_step = 0 if before is None else int(before.step)
@@ -296,6 +296,8 @@ class Recovery:
             genesis.inherited.unverified.extend(inherited.unverified)
             if inherited.HasField("job"):
                 genesis.inherited.job.CopyFrom(inherited.job)
+            if inherited.HasField("run_start"):
+                genesis.inherited.run_start.CopyFrom(inherited.run_start)
             if inherited.HasField("provenance"):
                 genesis.inherited.provenance.CopyFrom(inherited.provenance)
         return genesis
@@ -325,7 +327,7 @@ class Recovery:
 
     def _note_rollback(self) -> None:
         network = self._network
-        if not network.history.claims[-1][1].from_step:
+        if not network.history.claims[-1][1].HasField("from_step"):
             return
         self._rollback_note = f"back to step {network.committed_step}"
         if network.lost.why:

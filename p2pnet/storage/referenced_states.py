@@ -64,7 +64,7 @@ def _stored(history: History) -> StoredNetwork:
 def needed_states(history: History) -> dict[int, Mapping[str, common_pb2.BlobRef]]:
     """The states that a network can resume from or that a job retains, by step and VNode."""
     steps: dict[int, Mapping[str, common_pb2.BlobRef]]
-    steps = {step: commit.states for step, commit in history.restorable.items()}
+    steps = {step: commit.states for step, commit in history.revertible.items() if commit.states}
     if history.genesis is not None and (history.before is None or history.commit is None):
         steps[int(history.genesis.step)] = history.genesis.states
     return dict(sorted(steps.items()))

@@ -43,7 +43,8 @@ async def kept(session: Session, network: NetworkInfo) -> list[dict[str, Any]]:
             "loss": commit.loss if commit.samples else None,
             "run_start": commit == history.commits.run_start,
         }
-        for step, commit in sorted(history.restorable.items())
+        for step, commit in sorted(history.revertible.items())
+        if history.commit is not None
     ]
 
 
@@ -62,7 +63,7 @@ async def revert(
     history = await history_of(session, network)
     check_owner(network, owner, "undo its commits", _for_governors(network.name, history))
     step = _chosen(network.name, history, step)
-    states = history.restorable[step].states
+    states = history.revertible[step].states
     if lost := await lost_states(session, states, network.state_url):
         raise NotFoundError(
             f"no online peer has the state of {lost[0]} after step {step}: choose another step "

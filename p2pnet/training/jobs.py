@@ -297,7 +297,8 @@ async def _check_community(
     # About half of the machines train, while the others verify.
     trainers = len(await session.hosting_member_records()) // 2 + 1
     trainers = min(trainers, trainer_slots(graph, terms))
-    keeps_start = needs_reference(terms) or bool(terms.after_step)
+    is_seeded = not terms.after_step and all(map(graph.is_frozen, status.states))
+    keeps_start = needs_reference(terms) or not is_seeded
     kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + keeps_start
     digests = [ref.digest for ref in status.states.values()]
     stored = vnode_pb2.RoomRequest(network_id=status.network_id, digests=digests)

@@ -70,6 +70,20 @@ async def test_founder_adds_two_nodes_and_can_then_be_lost(
         assert await club.bob.verify_release(step=STEP) == signed
 
 
+@pytest.mark.more
+async def test_the_start_of_the_last_run_moves_too(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        await club.train()
+        good = await club.network.digest()
+        await club.network.train(data(), epochs=9, batch_size=8)
+        await club.replace(add="x", remove="a")
+        await club.kill("a")
+        new = await club.founder.network("small")
+        assert [row["step"] for row in await new.commits() if row["run_start"]] == [STEP]
+        await new.revert(STEP)
+        assert await new.digest() == good
+
+
 @pytest.mark.parametrize(
     ("trusted", "dead"), [("abc", "bc"), pytest.param("abcde", "abc", marks=pytest.mark.more)]
 )

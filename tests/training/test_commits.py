@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from job_swarm import FedSwarm, User, data, ended
-from memory_client import MemorySession
+from memory_client import InMemory, MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from small_network import SNAPSHOT_EVERY, plain, submit, train
+from small_network import SMALL, SNAPSHOT_EVERY, plain, submit, train
 
 from p2pnet import AsyncNetwork
 from p2pnet.errors import NotFoundError, UsageError
@@ -63,9 +64,9 @@ async def test_revert_to_a_missing_commit_names_the_nearest_ones(tmp_path: Path)
         owner = MemorySession(swarm, "owner")
         network = await submit(owner, swarm["a"].peer_id, keep=4)
         await train(owner, network, snapshot_step(8))
-        first, second, third, last = await steps(owner, network)
+        _, first, second, third, last = await steps(owner, network)
         for asked, why in (
-            (first - 1, f"step {first - 1} of small is kept: the nearest is {first}"),
+            (first - 1, f"step {first - 1} of small is kept: the nearest are 0 and {first}"),
             (first + 1, f"the nearest are {first} and {second}"),
             (last, f"the last commit of small is of step {last}: choose an earlier one"),
         ):
@@ -87,7 +88,7 @@ async def test_earlier_commits_are_evicted_from_full_disks(tmp_path: Path) -> No
             node.store.bytes_max = ROOM_BYTES
         await train(owner, network, snapshot_step(9))
         assert not swarm.emitted("uncommitted")
-        kept = await steps(owner, network)
+        _, *kept = await steps(owner, network)
         assert kept == [snapshot_step(index) for index in range(1, 10)]
         with pytest.raises(NotFoundError, match=f"after step {kept[0]}: choose another step"):
             await commits.revert(owner, network, OWNER, kept[0])
@@ -117,6 +118,31 @@ async def test_a_whole_run_can_be_undone(tmp_path: Path, kills: bool) -> None:
         assert await network.revert(rows[0]["step"]) == good
         done = await train(user.session, info, snapshot_step(3), first=good + 1)
         assert done.digest == plain(snapshot_step(3))[0]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", ["seeded", "submitted", "committed", "rounds"])
+async def test_the_first_run_can_be_undone(tmp_path: Path, kind: str) -> None:
+    spec = SMALL | ({"rounds": {"steps": 3}, "cut_every": 3} if kind == "rounds" else {})
+    nodes = "a" if kind == "rounds" else "ab"  # several trainers share the samples by their speed
+    model = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.ReLU(), torch.nn.Linear(8, 3))
+    async with FedSwarm(tmp_path, nodes) as swarm, InMemory(swarm, tmp_path) as client:
+        networks = [
+            await client.submit(spec, name=name)
+            if kind in ("seeded", "rounds")
+            else await client.submit(model, input_shape=[6], cut_every=3, name=name)
+            for name in ("twin", "small")
+        ]
+        twin, network = networks
+        if kind == "committed":
+            await network.digest()
+        await network.train(data(), epochs=3, batch_size=8)
+        assert [row["step"] for row in await network.commits() if row["run_start"]] == [0]
+        assert await network.revert(0) == 0
+        assert await network.digest() == await twin.digest()
+        for each in networks:
+            await each.train(data(), batch_size=8)
+        assert await network.digest() == await twin.digest()
 
 
 @pytest.mark.medium

@@ -37,6 +37,7 @@ from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.entries import access_in
+from p2pnet.log.entries import inherited_commits
 from p2pnet.log.history import History
 from p2pnet.log.jobs import begun, needs_reference, queue_digest, sign_job
 from p2pnet.log.stored_networks import STORED, is_superseded
@@ -282,6 +283,9 @@ class _Migration:
         inherited = succession.inheritance(ended, graph, step, wall_ms())
         if (job := await self._job_to_move(ended, step)) is not None:
             inherited.job.CopyFrom(job)
+        start = succession.run_start_to_move(ended, graph, step)
+        if start is not None and await self._is_available(start):
+            inherited.run_start.CopyFrom(start)
         return await submission.submit(
             self._session,
             graph,
@@ -293,7 +297,7 @@ class _Migration:
             inherited=inherited,
             inherited_states={
                 commit.step: self._downloads(graph, commit.states)
-                for commit in inherited.job.commits
+                for commit in inherited_commits(inherited)
             },
             after_upload=partial(self._check_not_continued, ended),
         )
@@ -306,17 +310,20 @@ class _Migration:
         moved = {step}
         if job is not None:
             for commit in list(job.commits):
-                states = {vnode: self._on_sources(ref) for vnode, ref in commit.states.items()}
-                if await lost_states(self._session, states, ""):
-                    job.commits.remove(commit)
-                else:
+                if await self._is_available(commit):
                     moved.add(commit.step)
+                else:
+                    job.commits.remove(commit)
         if left := [str(commit.step) for commit in ended.job.kept if commit.step not in moved]:
             logger.warning(
                 "%s moves without the weights that its job kept of step %s",
                 manifest_of(ended).name, ", ".join(left),
             )  # fmt: skip
         return job
+
+    async def _is_available(self, commit: log_pb2.Commit) -> bool:
+        states = {vnode: self._on_sources(ref) for vnode, ref in commit.states.items()}
+        return not await lost_states(self._session, states, "")
 
     def _downloads(
         self, graph: CompiledGraph, states: Mapping[str, common_pb2.BlobRef]

@@ -16,7 +16,7 @@ from p2pnet.log.entries import peek
 from p2pnet.log.frozen import States, is_frozen
 from p2pnet.log.history import History
 from p2pnet.log.jobs import DONE, begun, datasets_of, queue_digest
-from p2pnet.log.moved_jobs import inherited_job
+from p2pnet.log.moved_jobs import inherited_job, moved_commit
 from p2pnet.log.provenance import provenance_of
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.scores import known_entries, score_of
@@ -153,9 +153,10 @@ def starting_points(ended: History) -> list[tuple[int, States]]:
     """The steps and states that a successor can start from, the preferred ones first."""
     genesis = ended.genesis
     assert genesis is not None
-    if is_frozen(genesis) or ended.commit is None:
+    is_initial = ended.revert_to == 0 and 0 not in ended.restorable
+    if is_frozen(genesis) or ended.commit is None or is_initial:
         return [(int(genesis.step), genesis.states)]
-    last = ended.revert_to or ended.commit.step
+    last = ended.commit.step if ended.revert_to is None else ended.revert_to
     steps = sorted((step for step in ended.restorable if step <= last), reverse=True)
     return [(step, ended.restorable[step].states) for step in steps]
 
@@ -185,6 +186,18 @@ def inheritance(
         verdicts=unexpired(ended.verdicts, step, now_ms),
         provenance=provenance_of(ended, step),
     )
+
+
+def run_start_to_move(ended: History, graph: CompiledGraph, step: int) -> log_pb2.Commit | None:
+    """The start of the last run, for a successor that starts from a step.
+
+    None if some of its weights come from the seed, so that no commit can name them.
+    """
+    start = ended.commits.run_start
+    needed = {node.id for node in graph.nodes if node.param_shapes and not node.tied}
+    if start is None or start.step >= step or not needed <= start.states.keys():
+        return None
+    return moved_commit(start, ended.restorable[step].states)
 
 
 def job_to_move(ended: History, step: int) -> log_pb2.InheritedJob | None:

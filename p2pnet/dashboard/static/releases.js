@@ -103,7 +103,7 @@ const changesOf = ({release, added_data, removed_data, others, migrates}) => [
   ...added_data.map(id => `Train on ${datasetText(id)}`),
   ...removed_data.map(id => `Stop training on ${datasetText(id)}`),
   ...others.map(capitalized),
-  migrates && "Every network then continues from its last commit, with only those of --keep",
+  migrates && "Every network then continues from its last commit, with only those of --keep and the start of its last run",
 ].filter(Boolean);
 
 function headingOf({why, release, added_data, added_governors}) {

@@ -42,14 +42,14 @@ class Commits:
 
     Attributes:
         going_to: the hosts that a migration adds; they get copies of the next snapshot.
-        run_start: the step of the commit from which the current run began; 0 for none.
+        run_start: the step of the commit from which the current run began.
         retry_at: when a failed append or snapshot is retried.
         verifier: if set, two replicas store each state, and it compares them.
     """
 
     def __init__(self, network: ControllerState) -> None:
         self.going_to: tuple[str, ...] = ()
-        self.run_start = 0
+        self.run_start: int | None = None
         self.retry_at: float | None = None
         self._network = network
         self.journal = Journal()
@@ -79,12 +79,11 @@ class Commits:
         history = network.history
         if job is None:
             start = begin.run_start if begin.HasField("run_start") else network.committed_step
-        elif job.begin.continues_run and history.commit is not None:
-            start = history.commit.run_start
+        elif job.begin.continues_run and history.commits.run_start is not None:
+            start = history.commits.run_start.step
         else:
             start = job.begin.after_step
-        is_lost = start and start not in history.restorable
-        self.run_start = network.committed_step if is_lost else int(start)
+        self.run_start = int(start) if start in history.revertible else network.committed_step
 
     def interrupt(self) -> None:
         """Ends the term. A fully stored snapshot may still be committed before the next claim."""

@@ -70,7 +70,7 @@ class StepReplayer(Replayer):
                 hosts[claim.term] = {**dict.fromkeys(claim.hosts, ""), **placement_of(claim)}
                 if claim.HasField("genesis"):
                     commits.append(Commit(claim.genesis.step, claim.genesis.states))
-                if claim.from_step:
+                if claim.HasField("from_step"):
                     while len(commits) > 1 and commits[-1].step > claim.from_step:
                         commits.pop()  # its states are lost
             elif each.entry.HasField("commit"):

@@ -65,13 +65,13 @@ class RandomLog:
                 self.key = rng.choice((A, B))
                 self.add(given.claim(history, self.key, self.open, **self.hosts()))
             case "back" if history.before is not None:
-                back = history.revert_to or history.before.step
+                back = history.before.step if history.revert_to is None else history.revert_to
                 self.add(given.claim(history, self.key, self.open, from_step=back, **self.hosts()))
-                assert history.commit is not None
-                assert history.commit.step == back
+                assert (history.commit.step if history.commit else 0) == back
             case "access":
                 pardoned = [verdict.host for verdict in history.verdicts if rng.random() < 0.5]
-                back = rng.choice(history.earlier) if history.earlier and rng.random() < 0.3 else 0
+                reverts = history.earlier and rng.random() < 0.3
+                back = rng.choice(history.earlier) if reverts else None
                 terms = new_access(OWNER, history.network_id, Access(), now, pardoned, back)
                 self.add(new_access_entry(history, self.key, terms))
             case "verdict":
