@@ -6,6 +6,7 @@ Every client loads this module, so its methods import `p2pnet.language` only whe
 from __future__ import annotations
 
 import asyncio
+import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
@@ -20,6 +21,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import GGUF, Exported
 from p2pnet.client.inference.recipients import Recipients
+from p2pnet.client.log_reading import is_committed_once
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo, NetworkRef
 from p2pnet.client.release_checks import check_digest, signed_digest
@@ -200,10 +202,21 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.training.tasks.table_inference import infer_table
 
         ref = with_choice(str(source), label, [columns] if isinstance(columns, str) else columns)
-        model, weights = await self._task_model(reply_length), await self._weights_digest()
+        model = await self._task_model(reply_length)
+        weights = await self._journal_weights(Path(output), model.step)
         return await infer_table(
             model, weights, ref, Path(output), reply_length, progress, overwrite=overwrite
         )
+
+    async def _journal_weights(self, output: Path, step: int) -> dict[str, Any]:
+        """Names the weights in an output's journal: as 0.7.0 has, if that is unambiguous."""
+        from p2pnet.training.tasks.journal import commit_named_by
+
+        network_id = self.info.network_id
+        is_named = await asyncio.to_thread(commit_named_by, output) == (network_id, step)
+        if is_named and (not step or await is_committed_once(self._network.session, self.info)):
+            return {"network": network_id, "step": step}
+        return {"weights": await self._weights_digest()}
 
     async def _weights_digest(self) -> str:
         """Identifies the last commit's weights without a download. A step may be trained twice."""

@@ -83,6 +83,23 @@ async def history_of(session: Session, network: NetworkInfo) -> History:
     return history
 
 
+async def is_committed_once(session: Session, network: NetworkInfo) -> bool:
+    """Whether the log shows that no other weights had the step of its last commit.
+
+    Only a claim undoes commits, so compaction hides none unless it has dropped a claim.
+    """
+    history = History(network.network_id)
+    checked = check_log(network.network_id, await entries_of(session, network), history)
+    if (last := history.commit) is None:
+        return True
+    entries = [each.entry for each in checked if not each.void]
+    claims = {each.claim.term: each.claim for each in entries if each.HasField("claim")}
+    if not any(each.HasField("checkpoint") for each in entries):
+        return sum(each.commit.step == last.step for each in entries) == 1
+    terms = range(1, last.term + 1)
+    return all(term in claims and not claims[term].HasField("from_step") for term in terms)
+
+
 async def states_after(
     session: Session, network: NetworkInfo, step: int
 ) -> Mapping[str, common_pb2.BlobRef]:

@@ -73,6 +73,19 @@ def journal_path(output: Path) -> Path:
     return output.with_name(f"{output.name}.progress")
 
 
+def commit_named_by(output: Path) -> tuple[str, int] | None:
+    """The network id and step by which 0.7.0 named the weights in an output's journal, if any."""
+    try:
+        with journal_path(output).open("rb") as file:
+            header = _parsed(file.readline())
+    except OSError:  # which `journal_of` reports, unless there is no journal
+        return None
+    match header:
+        case {"network": str(network_id), "step": int(step)}:
+            return network_id, step
+    return None
+
+
 @contextmanager
 def journal_of(output: Path, settings: Mapping[str, Any], *, overwrite: bool) -> Iterator[Journal]:
     """Opens or creates an output's journal, and deletes it once the output is finished.

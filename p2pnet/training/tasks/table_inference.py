@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import ExitStack, aclosing, closing
 from itertools import tee
 from pathlib import Path
@@ -31,7 +31,7 @@ _TOO_LONG = "it is too long for the model's context, or for its host's memory"
 
 async def infer_table(
     model: TaskModel,
-    weights: str,
+    weights: Mapping[str, Any],
     ref: str,
     output: Path,
     tokens: int,
@@ -50,7 +50,7 @@ async def infer_table(
         if labels := table.names.classes:
             layout.types[_unused("probability", layout.types)] = {float}
         writer = table_writer(output, layout)
-        settings: dict[str, Any] = {"weights": weights, "tokens": tokens}
+        settings = {**weights, "tokens": tokens}
         settings["columns"] = list(table.columns.inputs)
         if model.names.others:
             settings["label"] = table.names.reply

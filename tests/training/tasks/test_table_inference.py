@@ -18,7 +18,7 @@ from p2pnet.client import names
 from p2pnet.data.labels import Names
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.training.tasks import task_model
-from p2pnet.training.tasks.journal import journal_of
+from p2pnet.training.tasks.journal import journal_of, journal_path
 from p2pnet.training.tasks.task_model import TaskModel
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.medium]
@@ -206,6 +206,35 @@ async def test_a_run_does_not_resume_with_other_weights_of_the_same_step(tmp_pat
         assert await teach("y") == second
         with pytest.raises(UsageError, match="begun with other weights"):
             await infer()
+
+
+@pytest.mark.more
+async def test_a_run_of_0_7_resumes_unless_its_step_was_trained_twice(tmp_path):
+    source, output = table(tmp_path / "in.csv", ["a", "b"]), tmp_path / "out.csv"
+
+    def begun_by_0_7(network, step):
+        header = {"format": "p2pnet replies 1", "network": network.info.network_id, "step": step}
+        lines = header | {"tokens": 1, "columns": ["text"]}, ["ca978112ca1bbdca", "old", None, None]
+        output.unlink(missing_ok=True)
+        journal_path(output).write_text("".join(json.dumps(line) + "\n" for line in lines))
+        return network.infer_table(source, output, columns="text", reply_length=1)
+
+    async def teach(reply):
+        await tuned.train([{"question": "a", "answer": reply}] * 2, batch_size=2)
+        return (await tuned.status()).committed_step
+
+    async with imported(tmp_path) as (_, model):
+        assert (await begun_by_0_7(model, 0))["resumed"] == 1
+        tuned = await model.adapter(2)
+        first, second = await teach("x"), await teach("x")
+        assert (await begun_by_0_7(tuned, second))["resumed"] == 1
+        assert read(output)[0]["reply"] == "old"
+        await tuned.revert(first)
+        await teach("y")
+        for step in (first, second):
+            with pytest.raises(UsageError, match="begun with other weights"):
+                await begun_by_0_7(tuned, step)
+            assert "old" in journal_path(output).read_text()
 
 
 async def test_a_failure_loses_no_row_that_finished_before_its_turn(tmp_path):
