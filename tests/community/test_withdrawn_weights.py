@@ -5,6 +5,7 @@ R41 has the whole story; these are its refusals, and what differs with several g
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,10 @@ from community_club import Club, founded
 from data_contributions import contribute, example
 from scripted_model import published
 
+from p2pnet.client.log_reading import history_of
 from p2pnet.dashboard.governing.actions import Prune
 from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.training.commits import lost_states
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -66,6 +69,21 @@ async def test_nothing_builds_on_them(tmp_path: Path) -> None:
             await founder.prune("lm", withdrawn=True)
         with pytest.raises(UsageError, match="only its governors"):
             await club.bob.prune(withdrawn=True)
+
+
+async def test_pruning_deletes_the_start_of_the_last_run_too(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        founder, base = club.founder, await taught(club, tmp_path)
+        tuned = await base.fine_tune(name="twice", seed=1, **JOB)
+        await tuned.fine_tune([example("other?", "fine")], epochs=3, rehearsal=0)
+        start = (await history_of(founder.session, tuned.info)).commits.run_start
+        learned = {vnode: ref for vnode, ref in start.states.items() if "adapter" in vnode}
+        assert start.step
+        assert not await lost_states(founder.session, learned, "")
+        await club.bob.withdraw_data()
+        assert fates(await founder.prune("twice", withdrawn=True)) == {"twice": None}
+        await asyncio.sleep(60)
+        assert sorted(await lost_states(founder.session, learned, "")) == sorted(learned) != []
 
 
 async def test_signatures_of_the_next_release_suffice(tmp_path: Path) -> None:
