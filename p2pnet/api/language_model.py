@@ -6,7 +6,6 @@ Every client loads this module, so its methods import `p2pnet.language` only whe
 from __future__ import annotations
 
 import asyncio
-import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing

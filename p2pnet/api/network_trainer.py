@@ -94,7 +94,7 @@ class NetworkTrainer(NetworkBase):
         callbacks: Sequence[Callback] = (),
         log: str | Path | None = None,
         progress: bool | None = None,
-        resume: bool = False,
+        resume: bool | None = None,
         **options: Unpack[TrainingOptions],
     ) -> list[dict[str, Any]]:
         """Trains, and returns a dict per epoch: epoch, loss, accuracy (or None), samples_per_s.
@@ -122,7 +122,9 @@ class NetworkTrainer(NetworkBase):
             log: a .csv file to append to, or a directory for TensorBoard.
             progress: whether to show a notebook progress bar. By default it is shown in notebooks.
             resume: if the same run was interrupted, continue at the sample where it stopped; in
-                rounds, at the start of that round, or of that epoch if `max_length` is 0.
+                rounds, at the start of that round, or of that epoch if `max_length` is 0. False
+                starts that run again, from the weights that it began with, like `--again`. By
+                default a new run begins from the current weights.
             options: see `begin_job`. `validation` takes the same forms as `batches`.
 
         Raises:
@@ -192,7 +194,7 @@ class NetworkTrainer(NetworkBase):
         terms: log_pb2.JobBegin,
         options: JobOptions,
         *,
-        resume: bool,
+        resume: bool | None,
     ) -> list[dict[str, Any]]:
         """Trains through a job: in rounds, or on a charter's datasets.
 
@@ -205,13 +207,14 @@ class NetworkTrainer(NetworkBase):
             terms, samples = await self._upload_to_resume(terms, data, validation, options)
         else:
             samples = await self._upload(terms, data, validation, options)
+        if resume is None:
             file.delete()
         await self._state_recipe(terms)
         advice = how_to_resume(await network.graph(), terms, resume=resume)
         tokens = await tokens_per_sample(network.session, terms.dataset)
         scored = [score.step for score in (await network.status()).job.scores]
         try:
-            begin = begin_or_resume_job(network, terms, samples, notify)
+            begin = begin_or_resume_job(network, terms, samples, notify, again=resume is False)
             done = await with_timeout(begin, jobs.begin_timeout_s(terms))
         except asyncio.CancelledError:
             self._say_left_running()

@@ -196,9 +196,9 @@ _SECTIONS = {
 )  # fmt: skip
 @click.option(
     "--again", is_flag=True,
-    help="Start over, even if the same command was interrupted. A community's new adapter then "
-    "starts from the base model, however little is new, and replaces an interrupted one that "
-    "continued the release's.",
+    help="If the same command was interrupted, start it again from the weights that it began "
+    "with. A community's new adapter starts from the base model, however little is new, and "
+    "replaces an interrupted one that continued the release's.",
 )  # fmt: skip
 @traced
 @client_options

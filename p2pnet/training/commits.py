@@ -30,6 +30,7 @@ from p2pnet.v1.vnode_pb2 import BlobChunk, BlobGetRequest
 
 HOLDER_TIMEOUT_S = 10.0
 RATE_CHANGE_S = 30.0
+REVERT_S = 120.0
 States = Mapping[str, BlobRef]
 
 
@@ -83,6 +84,27 @@ async def revert(
             await patience.wait(UnreachableError(f"it is {state}"))
         # This is refused until the feeder has noticed the revert.
         await patience.retry(lambda: jobs.write(session, network, run), UsageError)
+    return step
+
+
+async def undo_run(
+    session: Session, network: NetworkInfo, user: KeyPair, after_step: int
+) -> int | None:
+    """Reverts to the start of the run that has trained the steps after `after_step`, and waits.
+
+    Returns its step; None if it is not kept, or `user` is not the owner. Raises like `revert`.
+    """
+    history = await history_of(session, network)
+    start, manifest = history.commits.run_start, history.parsed_manifest
+    if (last := history.commit.step if history.commit else 0) <= after_step:
+        return int(last)
+    is_owner = manifest is not None and manifest.owner == user.public_key
+    if start is None or start.step > after_step or not is_owner:
+        return None
+    step = await revert(session, network, user, int(start.step))
+    patience = RetryBudget(f"the orchestrator of {network.name}", REVERT_S)
+    while (status := await session.status(network)).committed_step > step:
+        await patience.wait(UnreachableError(f"it is {status.state}"))
     return step
 
 

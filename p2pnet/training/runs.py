@@ -43,6 +43,7 @@ from p2pnet.log.jobs import (
 )
 from p2pnet.records.earlier_formats import earlier_objectives
 from p2pnet.training import jobs
+from p2pnet.training.commits import undo_run
 from p2pnet.training.epochs import EpochBatches
 from p2pnet.training.evaluation import evaluate
 from p2pnet.training.feeder.drivers import RunProgress
@@ -131,7 +132,9 @@ class AttachedRun:
         self._progress = RunProgress(terms)
         self._is_logged = False  # the run has a statement in the network's log
 
-    async def train(self, callbacks: Sequence[Callback], *, resume: bool) -> list[dict[str, Any]]:
+    async def train(
+        self, callbacks: Sequence[Callback], *, resume: bool | None
+    ) -> list[dict[str, Any]]:
         """Trains and commits the run. Returns a row of metrics per epoch."""
         await self._begin(resume=resume)
         network, progress = self._network, self._progress
@@ -151,28 +154,33 @@ class AttachedRun:
         router = InferenceRouter(network.session, network.info, await network.graph())
         return await evaluate(router, x, y, step)
 
-    async def _begin(self, *, resume: bool) -> None:
+    async def _begin(self, *, resume: bool | None) -> None:
         queue, network = self._queue, self._network
         await queue.finish()
         queue.run_start = None
-        if resume:
+        if is_recorded := resume is not None:
             notify, last_step = queue.on_notice or logger.warning, await queue.last_step()
-            if done := await self._steps_done(last_step):
+            if not (done := await self._steps_done(last_step)):
+                self._file.report_new_run(await self._digest(), last_step, notify)
+            elif resume:
                 notify(f"{network.name} resumes an interrupted run after step {done}")
                 self._progress.done = done
                 await queue.finish()
                 queue.run_start = last_step - done
                 await queue.last_step()  # opens the run again, which now names its start
                 return
-            self._file.report_new_run(await self._digest(), last_step, notify)
+            else:
+                await queue.finish()
+                await _start_again(network, last_step - done, notify)
+                queue.run_start, self._progress = None, RunProgress(self._terms)
         self._is_logged = self._needs_statement(await network.status())
-        if self._is_logged or resume:
+        if self._is_logged or is_recorded:
             await queue.last_step()  # opens a run, so that `finish` commits all decided steps
             self._terms.after_step = await queue.finish()
         if self._is_logged:
             await jobs.append(network, run=self._terms)
             jobs.warn_of_long_warmup(self._terms)
-        if resume:
+        if is_recorded:
             self._file.write(await self._digest(), self._terms.after_step)
         else:
             self._file.delete()
@@ -229,14 +237,33 @@ def _run_digest(terms: log_pb2.JobBegin, *data: tuple[Any, Array] | None) -> str
     return digest.hexdigest()
 
 
+async def _start_again(
+    network: NetworkHandle, after_step: int, notify: Callable[[str], object]
+) -> None:
+    """Undoes an interrupted run, whose steps are those after `after_step`."""
+    step = await undo_run(network.session, network.info, network.owner(), after_step)
+    if step is None:
+        notify(
+            f"{network.name} starts again from its current weights: those from before the "
+            "interrupted run are no longer kept, or only its owner can return to them"
+        )
+    else:
+        notify(f"{network.name} starts the interrupted run again, from the weights of step {step}")
+
+
 async def begin_or_resume_job(
-    network: NetworkHandle, terms: log_pb2.JobBegin, samples: int, notify: Callable[[str], object]
+    network: NetworkHandle,
+    terms: log_pb2.JobBegin,
+    samples: int,
+    notify: Callable[[str], object],
+    *,
+    again: bool = False,
 ) -> int:
     """Starts a job for what is left of a run. Returns how many epochs earlier jobs have trained.
 
     The job of an interrupted, identical run may still be running, for example after a crash.
     Otherwise a new job resumes after the last commit, or repeats the interrupted epoch; see
-    `_resumes_at_commit`.
+    `_resumes_at_commit`. With `again`, that run is undone instead.
 
     Raises:
         UsageError: see `jobs.begin`; or the interrupted run has a learning rate schedule.
@@ -256,6 +283,12 @@ async def begin_or_resume_job(
         and (submitter_of(status.job.begin) == key.peer_id or has_moved)
         and last.after_step + last.steps == saved["after_step"] + epochs * in_epoch
     )
+    if is_interrupted and again:
+        if not status.job.HasField("end"):
+            await jobs.stop(network.session, network.info, key)
+        await _start_again(network, saved["after_step"], notify)
+        file.delete()
+        is_interrupted = False
     if is_interrupted and last.objective.has_earlier_rules:
         notify(
             f"the interrupted run of {network.name} began with the rewards of an earlier release, "
@@ -287,7 +320,7 @@ async def begin_or_resume_job(
         if schedule_of(terms).changes:
             raise UsageError(
                 f"a job cannot resume the schedule of the interrupted run of {network.name}: start "
-                "a new run from the current weights with --again"
+                "it again with --again"
             )
         notify(f"{network.name} resumes an interrupted run after epoch {epochs_done}")
     terms.continues_run = bool(done) and not terms.done
@@ -331,12 +364,14 @@ def _resumes_at_commit(graph: CompiledGraph, terms: log_pb2.JobBegin) -> bool:
     return mode_of(graph).resumes_mid_epoch or bool(terms.validation or terms.keep_last)
 
 
-def how_to_resume(graph: CompiledGraph, job: log_pb2.JobBegin | None, *, resume: bool) -> str:
+def how_to_resume(
+    graph: CompiledGraph, job: log_pb2.JobBegin | None, *, resume: bool | None
+) -> str:
     """Says what follows an interruption of a run that is attached, or trains through `job`."""
     command = "run the same command" + ("" if resume else " without --again")
-    if job is None and not resume:
+    if job is None and resume is None:
         return (
-            f"{graph.name} keeps the steps trained so far, but a run with --again cannot be "
+            f"{graph.name} keeps the steps trained so far, but a run without `resume` cannot be "
             "resumed: the next one starts all epochs over, from these weights"
         )
     if job is None:
@@ -346,7 +381,7 @@ def how_to_resume(graph: CompiledGraph, job: log_pb2.JobBegin | None, *, resume:
     if schedule_of(job).changes:
         return (
             f"{graph.name} keeps its last commit, but a job's learning rate schedule cannot be "
-            "resumed: with --again, the same command starts all epochs over, from these weights"
+            "resumed: with --again, the same command starts all epochs over"
         )
     return f"to resume {graph.name} with the interrupted epoch, {command}"
 

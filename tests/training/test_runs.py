@@ -106,6 +106,26 @@ async def test_a_resumed_run_keeps_the_weights_from_before_it(tmp_path: Path) ->
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("kind", [{}, {"rounds": {"steps": 3}, "cut_every": 3}], ids=str)
+async def test_again_starts_from_the_weights_that_the_interrupted_run_began_with(
+    tmp_path: Path, kind: dict[str, Any]
+) -> None:
+    def interrupt(row: dict[str, Any]) -> None:
+        raise InterruptedError
+
+    options = OPTIONS | {"epochs": 4}
+    async with FedSwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
+        twin, net = [await client.submit(SMALL | kind, name=name) for name in ("twin", "small")]
+        for first in (True, False):  # from the initial weights, and then from trained ones
+            await twin.train(data(), **options)
+            for resume in (first, False):
+                with pytest.raises(InterruptedError):
+                    await net.train(data(), resume=resume, on_epoch=interrupt, **options)
+            await net.train(data(), resume=False, **options)
+            assert await net.digest() == await twin.digest()
+
+
+@pytest.mark.more
 async def test_other_options_or_data_start_a_new_run(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
