@@ -28,6 +28,7 @@ from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import is_not_orchestrator
+from p2pnet.log.entries import inherited_commits
 from p2pnet.log.new_entries import first_access
 from p2pnet.log.replication.quorum import first_log_replicas, majority
 from p2pnet.log.timings import SUBMIT_TIMEOUT_S
@@ -36,7 +37,6 @@ from p2pnet.records.access import ANYONE
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.records.policy import Policy
 from p2pnet.storage.blob_store import BLOBS_BYTES_MAX, open_state, store_exists
-from p2pnet.log.entries import inherited_commits
 from p2pnet.v1 import common_pb2, data_pb2, gossip_pb2, log_pb2, orchestrator_pb2, records_pb2
 
 logger = logging.getLogger(__name__)

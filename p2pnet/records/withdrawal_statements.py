@@ -14,6 +14,7 @@ from p2pnet.base.keys import KeyPair, parse_canonical, peer_id_of
 from p2pnet.errors import MalformedError
 from p2pnet.records.datasets import OpenDataset, open_dataset
 from p2pnet.records.manifest import check_network_id
+from p2pnet.records.withdrawals import remainders_of
 from p2pnet.v1.common_pb2 import Signed
 from p2pnet.v1.data_pb2 import Withdrawal, WithdrawalStatement, WithdrawnData
 
@@ -41,9 +42,9 @@ class Removal:
 
     def is_done(self, entry: Withdrawal | None) -> bool:
         """Whether a trusted node with this entry for the dataset has carried it out."""
-        if entry is None or not entry.withdrawn_at_ms:
+        if entry is None or not entry.withdrawn_at_ms or entry.is_rival:
             return False
-        return entry.remainder in ("", self.remainder_id)
+        return not entry.remainder or self.remainder_id in remainders_of(entry)
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,9 +31,14 @@ def replacements(withdrawals: Iterable[Withdrawal]) -> dict[str, str]:
     return found
 
 
+def remainders_of(entry: Withdrawal) -> list[str]:
+    """The ids of all remainders that were made from a dataset, also by concurrent withdrawals."""
+    return [entry.remainder, *(each.dataset_id for each in entry.rivals)] if entry.remainder else []
+
+
 def predecessors(dataset_ids: Iterable[str], withdrawals: Iterable[Withdrawal]) -> list[Withdrawal]:
     """The withdrawals of which these datasets have remained. Their datasets had these examples."""
-    by_remainder = {each.remainder: each for each in withdrawals if each.remainder}
+    by_remainder = {it.remainder: it for it in withdrawals if it.remainder and not it.is_rival}
     found = []
     for name in dataset_ids:
         while (earlier := by_remainder.pop(name, None)) is not None:

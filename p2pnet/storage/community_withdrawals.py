@@ -10,6 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -19,15 +20,22 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, NOT_GRANTED, STATE_LOST, refused_as
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.records.record_lines import check_remainder, lines_in, remainder_shards
+from p2pnet.records.record_lines import (
+    check_remainder,
+    describe_remainder,
+    lines_in,
+    remainder_shards,
+)
 from p2pnet.records.withdrawal_statements import Removal, Statement
 from p2pnet.records.withdrawals import is_training_data
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.concurrent_withdrawals import NUMBERED_EXAMPLES_MAX
 from p2pnet.storage.withdrawal_table import (
     WithdrawalTable,
     entry_for,
     job_copies,
+    sign_remainder,
     why_not_withdrawn,
 )
 from p2pnet.storage.withdrawn_jobs import end_jobs
@@ -107,11 +115,41 @@ class CommunityWithdrawals:
                     if not is_repeated:
                         raise
                     logger.info("dataset %s is not withdrawn again: %s", name, error)
-            await self._save(community, entries, statement)
+            await self._save(community, entries, statement.removals)
             known = self._stored.kept.keys() | self.table.replaced.keys()
             lost = (each for each in statement.copies if each.dataset_id not in known)
             entries += job_copies(community, lost, entries)
             await self._apply(community, entries)
+            await self._remove_left_over(community)
+
+    async def _remove_left_over(self, community: Community) -> None:
+        """Takes out of the remainders what concurrent withdrawals have taken out of others."""
+        stored = self._stored
+        for name, numbers in self.table.left_over().items():
+            community = replace(community, replaced=self.table.replaced)
+            dataset = stored.kept.get(name) if stored.holds(name) else None
+            if dataset is None or (status := stored.status_of(community, dataset)) is None:
+                continue
+            entry, removal = entry_for(dataset, status), Removal(name)
+            if numbers is not None:
+                removal = await self._removal_of(dataset, entry, numbers)
+            _note_removal(entry, community, removal, wall_ms())
+            await self._save(community, [entry], {name: removal})
+            await self._apply(community, [entry])
+
+    async def _removal_of(
+        self, whole: OpenDataset, entry: Withdrawal, numbers: frozenset[int]
+    ) -> Removal:
+        lines = partial(self._lines_of, whole)
+        about = await asyncio.to_thread(describe_remainder, whole, lines, numbers)
+        if not about.records.count:
+            return Removal(whole.dataset_id)
+        remainder = sign_remainder(self._swarm.keypair, entry, about, wall_ms())
+        return Removal(whole.dataset_id, whole, numbers, remainder)
+
+    def _lines_of(self, dataset: OpenDataset) -> Iterator[bytes]:
+        get = self._blobs.local.store.get
+        return lines_in(dataset.about, (get(digest.hex()) for digest in dataset.about.shards))
 
     def _new_entry(
         self, community: Community, statement: Statement, removal: Removal, is_repeated: bool
@@ -119,10 +157,11 @@ class CommunityWithdrawals:
         """The table's entry after a removal. Raises RefusedError."""
         stored, name = self._stored, removal.dataset_id
         dataset, entry = stored.kept.get(name), deepcopy(self.table.get(name))
-        withdrawn_at_ms = wall_ms()
-        if entry is not None and entry.withdrawn_at_ms:
+        withdrawn_at_ms, is_concurrent = wall_ms(), name in self.table.replaced
+        if entry is not None and is_concurrent:
             if not is_repeated:
                 raise RefusedError("the data has changed in the meantime", code=BUSY)
+            withdrawn_at_ms = max(withdrawn_at_ms, entry.withdrawn_at_ms + 1)  # the other counts
         elif dataset is not None and (status := stored.status_of(community, dataset)):
             entry = _entry_of(dataset, status)
         elif entry is None and is_repeated and removal.dataset is not None:
@@ -132,13 +171,12 @@ class CommunityWithdrawals:
             raise RefusedError("a trusted node does not have the data", code=STATE_LOST)
         if why := why_not_withdrawn(community, entry, statement.signer):
             raise RefusedError(why, code=NOT_GRANTED)
-        entry.withdrawn_at_ms, entry.release = withdrawn_at_ms, community.release_id
-        entry.remainder = removal.remainder_id
+        _note_removal(entry, community, removal, withdrawn_at_ms)
         entry.governor = "" if statement.signer == entry.author else statement.signer
         if entry.remainder and stored.holds(name):
             if why := self.table.why_no_remainder(entry):
                 raise RefusedError(why, code=NOT_GRANTED)
-        elif entry.remainder:
+        elif entry.remainder and not is_concurrent:
             # It cannot be checked, so another trusted node must decide, if there is one.
             is_believed = stored.holds(entry.remainder) or len(community.trusted) == 1
             if not (is_repeated and dataset is None and is_believed):
@@ -160,12 +198,12 @@ class CommunityWithdrawals:
         return entry
 
     async def _save(
-        self, community: Community, entries: Sequence[Withdrawal], statement: Statement
+        self, community: Community, entries: Sequence[Withdrawal], removals: Mapping[str, Removal]
     ) -> None:
         """Stores the remainders, and then the entries. If that fails, nothing has changed."""
         stored, made = self._stored, {}
         try:
-            for removal in (statement.removals[each.dataset_id] for each in entries):
+            for removal in (removals[each.dataset_id] for each in entries):
                 if removal.remainder is not None and stored.holds(removal.dataset_id):
                     await self._make_remainder(community, removal, removal.remainder)
                     made[removal.dataset_id] = removal.remainder
@@ -182,11 +220,8 @@ class CommunityWithdrawals:
     async def _make_remainder(
         self, community: Community, removal: Removal, remainder: OpenDataset
     ) -> None:
-        whole, get = self._stored.kept[removal.dataset_id], self._blobs.local.store.get
-
-        def lines() -> Iterator[bytes]:
-            return lines_in(whole.about, (get(digest.hex()) for digest in whole.about.shards))
-
+        whole = self._stored.kept[removal.dataset_id]
+        lines = partial(self._lines_of, whole)
         with refused_as(STATE_LOST, NotFoundError):
             try:
                 await asyncio.to_thread(
@@ -203,6 +238,7 @@ class CommunityWithdrawals:
         """Deletes what they withdraw. Returns the names of the networks whose jobs end by that."""
         async with self._changing:
             await self._apply(community, entries)
+            await self._remove_left_over(community)
         return await self._end_jobs()
 
     async def _apply(self, community: Community, entries: Iterable[Withdrawal]) -> None:
@@ -234,6 +270,14 @@ class CommunityWithdrawals:
         return data_pb2.ListDatasetsRequest(
             with_withdrawals=True, withdrawals_digest=digest, **fields
         )
+
+
+def _note_removal(entry: Withdrawal, community: Community, removal: Removal, at_ms: int) -> None:
+    entry.withdrawn_at_ms, entry.release = at_ms, community.release_id
+    entry.remainder, entry.is_rival = removal.remainder_id, False
+    del entry.examples[:], entry.rivals[:]
+    if len(removal.examples) <= NUMBERED_EXAMPLES_MAX:
+        entry.examples.extend(sorted(removal.examples))
 
 
 def _entry_of(dataset: OpenDataset, status: DatasetStatus) -> Withdrawal:

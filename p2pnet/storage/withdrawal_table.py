@@ -10,18 +10,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 
-from p2pnet.base.keys import sha256
+from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.records.community import Community
-from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.records.excerpts import original_of
 from p2pnet.records.withdrawals import (
     has_name_of,
     is_training_data,
     may_contain,
+    remainders_of,
     replacements,
     was_usable,
 )
+from p2pnet.storage.concurrent_withdrawals import add_rivals, left_over, rival_entries
+from p2pnet.storage.contributions import PENDING_MS
 from p2pnet.v1.data_pb2 import DatasetStatus, Withdrawal
+from p2pnet.v1.records_pb2 import Dataset
 
 WITHDRAWALS_MAX = 8192
 UNACCEPTED_WITHDRAWALS_MAX = 1024  # anybody can cause these
@@ -40,6 +44,16 @@ def entry_for(dataset: OpenDataset, status: DatasetStatus) -> Withdrawal:
         was_accepted=status.was_listed or status.by_governor or bool(status.proposed_until_ms),
         are_chat_examples=original.are_chat_examples,
     )
+
+
+def sign_remainder(signer: KeyPair, entry: Withdrawal, about: Dataset, now_ms: int) -> OpenDataset:
+    """Signs the remainder of an entry's dataset. If another signs it, it names its author."""
+    if entry.author != signer.peer_id:
+        about.records.excerpt_of.author = entry.author
+        about.records.excerpt_of.dataset_id = entry.original
+    if about.records.HasField("excerpt_of"):
+        about.expires_at_ms = now_ms + PENDING_MS
+    return sign_dataset(signer, about)
 
 
 def why_not_withdrawn(community: Community, entry: Withdrawal, signer: str) -> str:
@@ -93,16 +107,23 @@ class WithdrawalTable:
             old = self._entries.get(new.dataset_id, new)
             kept = self._entries[new.dataset_id] = deepcopy(min(old, new, key=_precedence))
             kept.was_accepted = old.was_accepted or new.was_accepted
-            if old.withdrawn_at_ms and new.withdrawn_at_ms and old.remainder != new.remainder:
-                kept.remainder = ""  # each of the two may have what the other one withdraws
-                cut += old.remainder, new.remainder
-        for name in cut:  # so may their own remainders; the list grows
+            if all(each.withdrawn_at_ms and not each.is_rival for each in (old, new)):
+                add_rivals(kept, max(old, new, key=_precedence))
+                if not kept.remainder:
+                    cut += (name for each in (old, new) for name in remainders_of(each))
+        for name in cut:  # their own remainders go too; the list grows
             if (entry := self.get(name)) is not None and entry.remainder:
-                cut.append(entry.remainder)
+                cut += remainders_of(entry)
                 entry.remainder = ""
+                del entry.examples[:], entry.rivals[:]
         if entries:
+            self._entries |= {each.dataset_id: each for each in rival_entries(self._entries)}
             self._index()
             self._forget_oldest(community)
+
+    def left_over(self) -> dict[str, frozenset[int] | None]:
+        """See `concurrent_withdrawals.left_over`."""
+        return left_over(self._entries)
 
     def _forget_oldest(self, community: Community) -> None:
         """Those on which the mix depends stay."""
@@ -219,7 +240,8 @@ def _importance(entry: Withdrawal) -> bool:
     return bool(entry.withdrawn_at_ms)
 
 
-def _precedence(entry: Withdrawal) -> tuple[bool, int, bytes]:
+def _precedence(entry: Withdrawal) -> tuple[bool, bool, int, str, bytes]:
     """Of two entries for one dataset, the earlier withdrawal counts."""
     content = entry.SerializeToString(deterministic=True)
-    return not entry.withdrawn_at_ms, entry.withdrawn_at_ms, content
+    at_ms = entry.withdrawn_at_ms
+    return not at_ms, entry.is_rival, at_ms, entry.remainder, content

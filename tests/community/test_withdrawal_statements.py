@@ -19,6 +19,7 @@ from data_contributions import (
     follow_withdrawals,
     trained,
 )
+from memory_swarm import NOTICE_S
 
 from p2pnet import AsyncClient
 from p2pnet.client.withdrawals import withdrawals
@@ -179,6 +180,42 @@ async def test_a_lone_trusted_node_gets_lost_withdrawals_again(tmp_path: Path, l
         after = await withdrawals(club.ann.session)
         assert {each.dataset_id: each.remainder for each in after if each.was_accepted} == before
         assert await trained(club) == ["cd"]
+        assert not disks_with_secret(nodes)
+
+
+@pytest.mark.parametrize("apart", ["offline", "backup"])
+@pytest.mark.parametrize("then", ["nothing", "another", "all"])
+async def test_withdrawals_that_missed_each_other_delete_only_their_examples(
+    tmp_path: Path, apart: str, then: str
+) -> None:
+    async with community(nodes := tmp_path / "nodes") as club:
+        swarm, eve = club.swarm, club.eve
+        faq, a, b = await accept(club, "faq", A, B, SECRET, C, D), *(swarm[n].peer_id for n in "ab")
+        if apart == "offline":
+            await trust_b(club)
+            swarm.kill(b)
+            await asyncio.sleep(NOTICE_S)
+        shutil.copytree(nodes / "a", tmp_path / "backup")
+        await eve.withdraw_data(faq, examples=[2])
+        if then != "nothing":
+            await eve.withdraw_data(faq, examples=[3] if then == "another" else None)
+        swarm.kill(a)
+        await asyncio.sleep(NOTICE_S)
+        if apart == "backup":
+            shutil.rmtree(nodes / "a")
+            shutil.copytree(tmp_path / "backup", nodes / "a")
+        swarm.restart(a if apart == "backup" else b)
+        await asyncio.sleep(SETTLED_S)
+        await club.ann.withdraw_data(faq, examples=[0], author=eve.owner().peer_id)
+        if apart == "offline":
+            swarm.restart(a)
+        else:
+            await follow_withdrawals(swarm["b"], eve)
+        await asyncio.sleep(2 * SETTLED_S)
+        left = {"nothing": ["bcd"], "another": ["bd"], "all": []}[then]
+        holders = [len(row["keepers"]) for row in await club.ann.datasets()]
+        assert holders == [len(swarm.community.trusted)] * len(left)
+        assert not left or await trained(club) == left
         assert not disks_with_secret(nodes)
 
 

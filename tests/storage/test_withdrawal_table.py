@@ -21,7 +21,7 @@ def test_the_last_remainder_stands_for_all_before_it() -> None:
     assert replacements([withdrawn("a", "b", 1), withdrawn("b", "a", 2)]) == {"a": "", "b": ""}
 
 
-def test_conflicting_remainders_both_go_in_any_order() -> None:
+def test_conflicting_remainders_without_numbers_both_go_in_any_order() -> None:
     community, digests = Community("c" * 32), set()
     tables = (
         [Withdrawal(dataset_id="a", was_accepted=True)],
@@ -35,6 +35,20 @@ def test_conflicting_remainders_both_go_in_any_order() -> None:
         assert table.replaced == {"a": "", "b": ""}
         digests.add(table.digest)
     assert len(digests) == 1
+
+
+def test_concurrent_remainders_are_merged_in_any_order() -> None:
+    """Of the examples 0 to 5, one side has withdrawn 1 and then 4, and the other 3 and then 0."""
+    entries = [withdrawn(*each) for each in (("d", "w", 1), ("w", "w2", 3), ("d", "r", 2))]
+    entries.append(withdrawn("r", "r2", 4))
+    for entry, number in zip(entries, (1, 3, 3, 0), strict=True):
+        entry.examples.append(number)
+    for order in permutations(entries):
+        table = WithdrawalTable()
+        for entry in order:
+            table.merge(Community("club"), [entry])
+        assert {table.replaced[name] for name in ("d", "r", "r2")} == {"w2"}
+        assert table.left_over() == {"w2": {0, 2}}
 
 
 def test_only_a_second_job_suspends_an_author_and_only_until_a_release() -> None:

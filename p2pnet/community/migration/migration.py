@@ -36,8 +36,7 @@ from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.log.entries import access_in
-from p2pnet.log.entries import inherited_commits
+from p2pnet.log.entries import access_in, inherited_commits
 from p2pnet.log.history import History
 from p2pnet.log.jobs import begun, needs_reference, queue_digest, sign_job
 from p2pnet.log.stored_networks import STORED, is_superseded

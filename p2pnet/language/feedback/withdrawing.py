@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from bisect import bisect
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from copy import deepcopy
 from dataclasses import replace
@@ -33,22 +32,22 @@ from p2pnet.language.data.sources import StoredRecords
 from p2pnet.language.feedback.example_texts import ExampleTexts, texts_of
 from p2pnet.language.feedback.saved_examples import SavedExamples
 from p2pnet.records.community import Community
-from p2pnet.records.datasets import OpenDataset, sign_dataset
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.excerpts import Statuses
 from p2pnet.records.record_lines import describe_remainder
 from p2pnet.records.withdrawal_statements import Removal, sign_statement
 from p2pnet.records.withdrawals import is_training_data
-from p2pnet.storage.contributions import PENDING_MS
+from p2pnet.storage.concurrent_withdrawals import numbers_after
 from p2pnet.storage.own_withdrawals import OwnWithdrawals
 from p2pnet.storage.withdrawal_sender import resend_lost, send_new
 from p2pnet.storage.withdrawal_table import (
     WithdrawalTable,
     entry_for,
     job_copies,
+    sign_remainder,
     why_not_withdrawn,
 )
 from p2pnet.v1.data_pb2 import Withdrawal
-from p2pnet.v1.records_pb2 import Dataset
 
 logger = logging.getLogger(__name__)
 
@@ -192,10 +191,10 @@ class Withdrawer:
         while (entry := self.table.get(dataset_id)) is not None and entry.withdrawn_at_ms:
             if not self.table.replaced[dataset_id]:
                 return set()
-            if (removal := by_remainder.get(dataset_id := entry.remainder)) is None:
+            removal = by_remainder.get(dataset_id := entry.remainder)
+            if removal is None or entry.is_rival:
                 return None
-            gone = sorted(removal.examples)
-            present = {number - bisect(gone, number) for number in present - removal.examples}
+            present = numbers_after(present, removal.examples)
         return present
 
     async def numbered_texts(self, entry: Withdrawal, numbers: Collection[int]) -> ExampleTexts:
@@ -257,17 +256,10 @@ class Withdrawer:
         whole = self.held[name := entry.dataset_id][0]
         about = await cancellable(describe_remainder, whole, records.lines, numbers)
         if about.records.count:
-            self._removals[name] = Removal(name, whole, numbers, self._sign(entry, about))
+            remainder = sign_remainder(self._user, entry, about, wall_ms())
+            self._removals[name] = Removal(name, whole, numbers, remainder)
         else:
             self.whole([entry])
-
-    def _sign(self, entry: Withdrawal, remainder: Dataset) -> OpenDataset:
-        if entry.author != self._user.peer_id:
-            remainder.records.excerpt_of.author = entry.author
-            remainder.records.excerpt_of.dataset_id = entry.original
-        if remainder.records.HasField("excerpt_of"):
-            remainder.expires_at_ms = wall_ms() + PENDING_MS
-        return sign_dataset(self._user, remainder)
 
     def _job_copies(self, now_ms: int) -> list[OpenDataset]:
         withdrawn = [deepcopy(self.entries[name]) for name in self._removals]
