@@ -153,7 +153,9 @@ class Privacy:
         """See `MembershipCheck`. Other members than trusted nodes may have an outdated table."""
         # A node without a seat cannot learn from the charter that the community is private now.
         is_about_seat = self._is_private or any(text in why for text in _REFUSAL_TEXTS.values())
-        if is_about_seat and peer_id in self._node.policy().trusted:
+        policy = self._node.policy()
+        # A newcomer does not know the trusted nodes, so it relies on those that its link names.
+        if is_about_seat and (peer_id in policy.trusted or policy.awaits_charter):
             self._node.why_refused = why
 
     def _note_user(self, peer_id: str, statement: bytes) -> None:
