@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -69,6 +70,8 @@ def with_limits(config: NodeConfig, texts: Mapping[str, str]) -> NodeConfig:
         if where := flags[key].fixed_by:
             raise UsageError(f"--{key} is set in {where}: change it there, and restart the node")
         field, parse = _LIMITS[key]
+        if parse is parse_size and re.fullmatch(r"[0-9.]*[1-9][0-9.]*", text):
+            raise UsageError(f"--{key}: give a unit, as in {text}GB")
         try:
             value = parse(text) if text else getattr(defaults, field)
         except (UsageError, click.BadParameter) as error:
