@@ -53,7 +53,7 @@ function contributionText(last) {
   const done = `You have contributed ${examplesCount(last.records)} as ${last.name}.`;
   if (!last.community) return `${done} To train on them, use --data ${last.name}.`;
   if (last.in_mix) return `${done} A governor has accepted them.`;
-  if (last.excerpt_in_mix) return `${done} A governor has accepted some of them: see Accepted data in the dashboard.`;
+  if (last.excerpt_in_mix) return `${done} A governor has accepted some of them: the others are marked.`;
   const until = last.expires_at_ms ? ` until ${new Date(last.expires_at_ms).toLocaleDateString()}` : "";
   return `${done} A governor can accept them for training${until}.`;
 }
@@ -108,7 +108,7 @@ function exampleCard(example, isContributed) {
     isContributed && contribution.last.community ? button("Withdraw and delete", () => withdraw(id))
       : button("Delete", () => change(() => deleteExample(example))),
     conversation ? button("Open chat", openChat) : "",
-    box("hint", isContributed ? "Contributed" : ""),
+    box("hint", !isContributed ? "" : contribution.last.left_out?.includes(id) ? "Contributed, but left out by a governor" : "Contributed"),
   ];
   return card({id, turns, actions, save: texts => editExample(id, body, edited(body, texts))});
 }

@@ -10,7 +10,7 @@ import asyncio
 import json
 import logging
 import secrets
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -85,21 +85,31 @@ async def who_reads(session: Session) -> str:
 
 
 async def last_contribution(session: Session, owner: KeyPair) -> dict[str, Any] | None:
-    """The user's newest contribution as in `data show --json`, with its `examples` by id."""
+    """The user's newest contribution as in `data show --json`, with its `examples` by id.
+
+    `left_out` has those that are not in the excerpt that a governor has accepted, if there is one.
+    """
     held, statuses = await with_timeout(stored_datasets(session))
     if not (own := _contributions(held, owner)):
         return None
     dataset, holders = held[own[-1].dataset_id]
-    source = await fetch_records(session, dataset, holders)
-    ids = await asyncio.to_thread(
-        lambda: [example_id(json.loads(row.text)) for row in source.rows()]
-    )
+    ids = await _example_ids(session, dataset, holders)
     community = await session.community()
     mix = (await with_withdrawals(session, community)).mix if community else {}
     others = (held.keys() - {dataset.dataset_id}) & mix.keys()
-    originals = {original_of(held[name][0], statuses).dataset_id for name in others}
+    originals = {original_of(held[name][0], statuses).dataset_id: name for name in others}
+    excerpt = originals.get(dataset.dataset_id)
+    accepted = set(await _example_ids(session, *held[excerpt]) if excerpt else ids)
     row = await row_of(session, dataset, holders) | {"created_at_ms": dataset.about.created_at_ms}
-    return row | {"examples": ids, "excerpt_in_mix": dataset.dataset_id in originals}
+    left_out = [name for name in ids if name not in accepted]
+    return row | {"examples": ids, "excerpt_in_mix": excerpt is not None, "left_out": left_out}
+
+
+async def _example_ids(session: Session, dataset: OpenDataset, holders: Sequence[str]) -> list[str]:
+    source = await fetch_records(session, dataset, holders)
+    return await asyncio.to_thread(
+        lambda: [example_id(json.loads(row.text)) for row in source.rows()]
+    )
 
 
 async def take_back(
