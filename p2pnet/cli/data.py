@@ -433,8 +433,9 @@ def withdraw(
     have it as an earlier turn. Your own chats and files stay. The command is safe to repeat.
 
     \b
-    JSON: datasets: [{"dataset_id", "name", "examples", "remainder"}]; examples is null for all,
-        and remainder is the id under which the others stay
+    JSON: datasets: [{"dataset_id", "name", "examples", "remainder", "original"}]; examples is null
+        for all, remainder is the id under which the others stay, and original that of the
+        contribution of which it is an excerpt, or else its own
     jobs: the networks whose jobs are stopped
     saved_examples: {"deleted", "shortened"}: how many of yours had it, or had it as an earlier turn
     and the other keys of `p2pnet data drop`

@@ -153,7 +153,10 @@ def report_lines(row: Mapping[str, Any]) -> Iterator[str]:
         yield "There is nothing to withdraw: `p2pnet data list` shows who has stored what."
         return
     else:
+        ids = {each["dataset_id"] for each in row["datasets"]}
         for each in row["datasets"]:
+            if each["original"] in ids - {each["dataset_id"]}:
+                continue  # the original's line covers its excerpts
             what = "all" if each["examples"] is None else counted(each["examples"], "example")
             rest = " Its other examples stay as they were." if each["remainder"] else ""
             yield f"Withdrawn: {what} of {each['name'] or each['dataset_id']}.{rest}"

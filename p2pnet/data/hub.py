@@ -91,14 +91,6 @@ def _login() -> str:
     return f"`{program_command('hf', 'auth', 'login')}`"
 
 
-def _advice_if_missing(repo: Repository) -> str:
-    if repo.kind == "dataset":
-        return f"check the name, and for a private one log in with {_login()}"
-    return (
-        "give the directory of a checkpoint (with config.json and *.safetensors), or a .gguf file"
-    )
-
-
 class _UnreachableError(UsageError):
     """The hub did not answer. `wait_s` is how long it asks us to wait, if it limits our rate."""
 
@@ -122,7 +114,7 @@ def hub_errors(repo: Repository) -> Iterator[None]:
     except (errors.RepositoryNotFoundError, errors.HFValidationError):
         raise NotFoundError(
             f"there is no {repo.name} here, and no {repo.kind} of that name on the Hugging Face "
-            f"hub: {_advice_if_missing(repo)}"
+            f"hub: check the name, and for a private one log in with {_login()}"
         ) from None
     except errors.RevisionNotFoundError:
         raise UsageError(

@@ -32,6 +32,7 @@ from p2pnet.inspection.dataset_listing import rows_by_id
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, OpenDataset
 from p2pnet.records.excerpts import original_of
+from p2pnet.records.manifest import is_network_id
 from p2pnet.training.data.training_data import MEM_SCHEME, TrainingData
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
@@ -198,6 +199,11 @@ async def _stored(session: Session, governor: KeyPair, ref: str) -> OpenDataset:
     if data.is_sliced:
         raise UsageError(f"{ref}: the mix has whole datasets: leave out the range")
     if (dataset := await datasets.find(session, data.stored_name)) is None:
+        if is_network_id(data.stored_name):
+            raise NotFoundError(
+                "that dataset is no longer stored, as when its author has replaced or withdrawn "
+                "it: review the present contributions"
+            )
         raise NotFoundError(
             f"{ref!r} is neither a file nor a dataset of `p2pnet data list`; a weight is written "
             "as 'DATASET#weight=2'"

@@ -295,6 +295,7 @@ class Withdrawer:
                 "name": self.entries[each.dataset_id].name,
                 "examples": len(each.examples) or None,
                 "remainder": each.remainder_id or None,
+                "original": self.entries[each.dataset_id].original,
             }
             for each in removals
         ]
