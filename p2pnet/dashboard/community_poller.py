@@ -75,6 +75,7 @@ class CommunityPoller:
         self._session, self._board = session, board
         self._community: Community | None = None
         self._replaced: Mapping[str, str] = {}  # as the trusted nodes have last said
+        self._withdrawn = 0  # datasets so far
         self._me = ""
         self._weights_read_for: object = None
         self._closed: dict[str, Signed] = {}  # the manifests of cancelled releases, by network id
@@ -204,6 +205,7 @@ class CommunityPoller:
     async def _withdrawn_weights(self, community: Community) -> Any:
         """This reads all logs, so it is repeated only after a change."""
         withdrawn = await withdrawals(self._session)
+        self._withdrawn = len(withdrawn)
         if accepted := [each for each in withdrawn if each.was_accepted]:
             self._on_withdrawal(accepted[-1].withdrawn_at_ms)
         networks = self._board.get("community/networks"), self._job_states()
@@ -259,7 +261,7 @@ class CommunityPoller:
         return [each for proposal in proposals for each in proposal["added_data"]]
 
     def _data_inputs(self) -> object:
-        return self._proposed_data(), self._actions_done()
+        return self._proposed_data(), self._actions_done(), self._withdrawn
 
     async def _data(self, community: Community) -> dict[str, Any]:
         """The datasets in the training mix and in open proposals, and their originals, by id."""

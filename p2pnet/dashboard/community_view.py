@@ -19,7 +19,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
 from p2pnet.records.service import Service
-from p2pnet.training.quality.comparison_text import QUESTION_KINDS
+from p2pnet.training.quality.comparison_text import QUESTION_KINDS, verdict_of
 from p2pnet.v1.gossip_pb2 import MemberRecord
 
 CONTRIBUTORS_MAX = 100
@@ -77,7 +77,8 @@ def counts_of(comparison: Row) -> dict[str, Any]:
         for kind, title in QUESTION_KINDS.items()
         if comparison[kind]["asked"]
     ]
-    return {"against": comparison["against"], "rows": rows, "is_worse": bool(comparison["worse"])}
+    verdict = verdict_of(comparison) if comparison["worse"] else None
+    return {"against": comparison["against"], "rows": rows, "verdict": verdict}
 
 
 def release_of(release: Row) -> dict[str, Any]:

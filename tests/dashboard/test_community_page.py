@@ -11,6 +11,10 @@ import pytest
 from browser import browsers, check_accessibility, open_page
 from sample_view_model import GONE, NET, VIEW, A, B, member
 
+from p2pnet.community.releases.stored_comparisons import comparison_json
+from p2pnet.dashboard.community_view import counts_of
+from p2pnet.v1.records_pb2 import Comparison
+
 pytestmark = pytest.mark.more
 
 URL = "http://127.0.0.1:8010/"  # never dialled: `show` answers every request
@@ -254,6 +258,16 @@ def test_an_earlier_release_is_rolled_back_to_by_its_number(page: browsers.Page)
     assert sent.value.post_data_json["values"] == {"release": "v1", "compare": True}
 
 
+@pytest.mark.parametrize(("lost", "verdict"), [(1, "may be worse"), (20, "is worse")])
+def test_a_release_keeps_its_verdict(page: browsers.Page, lost: int, verdict: str) -> None:
+    stored = Comparison(against="week1", worse=["earlier"])
+    stored.earlier.asked, stored.earlier.before, stored.earlier.lost = 30, 30, lost
+    view = community("week2")
+    view["community/decisions"]["releases"][0]["counts"] = counts_of(comparison_json(stored))
+    show(page, view, GOVERNOR)
+    browsers.expect(page.locator("#releases")).to_contain_text(f"Warning: it {verdict} than week1")
+
+
 def test_weights_that_learned_withdrawn_data_are_named_and_deleted(page: browsers.Page) -> None:
     view = community("plain")
     releases = view["community/decisions"]["releases"]
@@ -457,6 +471,7 @@ def test_a_finished_action_does_not_hide_the_next_step(page: browsers.Page) -> N
     done = {"subject": "", "state": "done", "values": {}, "warnings": []}
     runs = [
         done | {"id": "1", "kind": "train", "result": {"network": "club", "steps": 20}},
+        done | {"id": "3", "kind": "train", "result": {"network": "earlier", "steps": 6}},
         done | {"id": "2", "kind": "revoke", "result": {}},
     ]
     show(page, view, GOVERNOR | {"governing/runs": runs})

@@ -174,7 +174,8 @@ class Import(Action):
 class Export(FileAction):
     """Writes a release as GGUF, for the browser to download. Its hosts enforce the charter."""
 
-    community: Name
+    community: Name  # as commands name it, which may be its id
+    title: Text = ""
     release: Count
 
     def command(self) -> list[str]:
@@ -195,7 +196,8 @@ class Export(FileAction):
         return f"{self.community}@v{self.release}"
 
     def _file_name(self) -> str:
-        return f"{self.community}-v{self.release}.gguf"
+        stem = "-".join(re.findall(r"\w+", self.title))[:50] or self.community
+        return f"{stem}-v{self.release}.gguf"
 
 
 # Data

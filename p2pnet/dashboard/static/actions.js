@@ -132,8 +132,8 @@ function statusOf(run) {
 const progressOf = ({progress, waiting, seconds}) => problem ||
   [progress?.[0], waiting && withNames(waiting), `running for ${duration(seconds)}`].filter(Boolean).map(sentence).join(" ");
 
-/** The notice that a job has begun is wrong once that has ended. */
-const isOutdated = ({kind, result}) => kind == "train" && !!result && result.network == part("community", "state")?.last_job?.network;
+/** The notice that a job has begun is right only while that is under way. */
+const isOutdated = ({kind, result}) => kind == "train" && !!result && !part("community", "state")?.jobs.some(job => job.network == result.network);
 
 function drawFiles({folder, files = []}) {
   reconcile($("action-files"), files, file => file.name, an("a"), (link, {name, size_bytes}) => {

@@ -75,10 +75,12 @@ function drawNextStep(community) {
 function drawModel(community, releases) {
   const own = part("community", "networks"), networks = ownNetworks();
   const latest = releases?.find(release => release.current), word = community.name_in_commands;
-  const base = baseModels().map(network => network.name).join(", ");
+  const bases = baseModels().map(network => network.name);
+  const beforeFirst = bases.length > 1 ? `Until the first one, each member picks one of ${bases.join(", ")}. A governor chooses for all with “Use unchanged”, under Releases.`
+    : bases[0] && `Until the first one, members use the imported model, ${bases[0]}.`;
   setText($("model-name"), latest ? titleOf(latest) : (releases ? "No release yet" : ""));
   drawNote("model-note", "decisions", releases, latest ? `The current release, of ${date(latest.proposed_at_ms)}. ${score(latest)}`
-    : own?.length == 0 ? "A governor must first choose a model." : base && `Until the first one, members use the imported model, ${base}.`);
+    : own?.length == 0 ? "A governor must first choose a model." : beforeFirst ?? "");
   setButtons($("model-buttons"), [latest && downloadButton(latest), changeModelButton()]);
   const commands = !latest || !networks.length ? [] : [
     community.infer == "anyone" && (canChat() ? `p2pnet chat ${word}` : `p2pnet evaluate ${word} --data DATA`),

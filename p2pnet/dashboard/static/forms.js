@@ -91,7 +91,7 @@ export const FORMS = {
     button: "Withdraw", isDangerous: true,
     doing: `Withdrawing ${subject}`,
     done: () => "It is withdrawn.",
-    details: ({lines}) => lines.join(" "),
+    details: ({lines}) => lines.join("\n"),
   }),
   remove: subject => ({
     title: `Remove ${subject}`,

@@ -21,7 +21,7 @@ function countsText({counts}) {
   if (!counts) return "";
   const rows = counts.rows.map(({title, asked, before, after}) => `${after} of ${asked} ${title} (${before} before)`);
   // The warning may have a reason that the counts do not show, such as drift.
-  const start = counts.is_worse ? `Warning: it may be worse than ${counts.against}. It is` : `Compared with ${counts.against}:`;
+  const start = counts.verdict ? `Warning: it ${counts.verdict} than ${counts.against}. It is` : `Compared with ${counts.against}:`;
   return `${start} right on ${rows.join(", ")}.`;
 }
 
@@ -45,10 +45,10 @@ export const compareButton = ({name, training, is_language_model}) => isGovernor
 
 /** The button that exports a release of a language model, if the charter lets this user do that. */
 export function downloadButton({number}) {
-  const {export: allowed, name_in_commands} = view.community;
+  const {export: allowed, name: title, name_in_commands} = view.community;
   const mayExport = owner && (isGovernor() || ["anyone", owner.key, me()?.id].some(who => [allowed].flat().includes(who)));
   return mayExport && number && canChat()
-    && {label: "Download", onclick: () => openAction("export", `v${number}`, {community: name_in_commands, release: number})};
+    && {label: "Download", onclick: () => openAction("export", `v${number}`, {community: name_in_commands, title, release: number})};
 }
 
 /** Says which weights have learned withdrawn data, and lets a governor delete them. */
@@ -77,7 +77,9 @@ export function drawReleases() {
     details: [release.why, release.step ? countsText(release) : "The imported model, unchanged.", score(release), date(release.proposed_at_ms)],
     buttons: release.current || release.pruned || hasLearnedWithdrawn(release) ? [] : [downloadButton(release), switchButton(release.number < current?.number ? "Roll back" : "Use again", `v${release.number}`, {release: `v${release.number}`})],
   }));
-  const imported = baseModels().filter(base => current && !releases.some(release => isMadeFrom(release, base))).map(base => ({
+  // Before the first release, members use an imported model, so a second one is a choice.
+  const hasChoice = current || (releases && baseModels().length > 1);
+  const imported = baseModels().filter(base => hasChoice && !releases.some(release => isMadeFrom(release, base))).map(base => ({
     key: base.id, name: base.name, details: ["The imported model, unchanged."],
     buttons: [
       base != currentBase() && base.is_language_model && trainButton(base),
@@ -85,7 +87,7 @@ export function drawReleases() {
     ],
   }));
   setRows($("releases"), [...withdrawnRows(), ...trained, ...released, ...imported]);
-  drawNote("releases-note", "decisions", releases, trained.length || released.length ? "" : "None yet. Governors release a model once it has been trained.");
+  drawNote("releases-note", "decisions", releases, trained.length || released.length || imported.length ? "" : "None yet. Governors release a model once it has been trained.");
 }
 
 // Proposals

@@ -133,7 +133,7 @@ def worse_text(row: Comparison) -> str:
         else:
             counts, title = row[reason], _TITLES[reason]
             reasons.append(f"it has {counts['after']} {title} right instead of {counts['before']}")
-    return f"{row['model']} {_verdict(row)} than {row['against']}: {', and '.join(reasons)}"
+    return f"{row['model']} {verdict_of(row)} than {row['against']}: {', and '.join(reasons)}"
 
 
 def summary_text(row: Comparison) -> str:
@@ -142,12 +142,13 @@ def summary_text(row: Comparison) -> str:
         f"{row[kind]['after']} of {row[kind]['asked']} {title} ({row[kind]['before']} before)"
         for kind, title in kinds_asked(row).items()
     ]
-    start = f"It {_verdict(row)} than" if row["worse"] else "Against"
+    start = f"It {verdict_of(row)} than" if row["worse"] else "Against"
     drift = "" if row["drift"] is None else f"; drift {row['drift']:.2f}"
     return f"{start} {row['against']}: right on {', '.join(figures)}{drift}"
 
 
-def _verdict(row: Comparison) -> str:
+def verdict_of(row: Comparison) -> str:
+    """How to say that a model with reasons in `worse` is worse."""
     return "is worse" if is_clearly_worse(row) else "may be worse"
 
 
