@@ -123,6 +123,9 @@ def test_a_volunteer_learns_of_a_rejection_changes_limits_and_leaves(tmp_path: P
         expect(dialog).to_contain_text("'much' is not a size")
         check_accessibility(page)
         press("Cancel")
+        set_traffic("50")
+        expect(dialog).to_contain_text("give a unit, as in 50GB")
+        press("Cancel")
         set_traffic("3GiB")
         expect(page.get_by_role("region", name="This machine")).to_contain_text("of 3.0 GiB")
         expect(title).to_have_text("club")
@@ -140,6 +143,15 @@ def test_a_volunteer_learns_of_a_rejection_changes_limits_and_leaves(tmp_path: P
         page.get_by_label("Paste the link or invitation").fill(revoked["link"])
         press("Join")
         expect(page.get_by_role("banner")).to_contain_text("was revoked")
+        press("Leave the community")
+        press("Leave")
+
+        expect(page.get_by_role("button", name="Found a community")).to_be_visible()
+        used_up = founder.client.invite(machines=1)["link"]
+        swarm.join(used_up, "--memory", "0")
+        page.get_by_label("Paste the link or invitation").fill(used_up)
+        press("Join")
+        expect(page.get_by_role("banner")).to_contain_text("all seats of its invitation are taken")
         press("Leave the community")
         press("Leave")
 

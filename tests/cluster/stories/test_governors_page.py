@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import string
 from datetime import time
 from pathlib import Path
 
@@ -14,6 +16,8 @@ from mock_hub import mock_hub as mock_hub
 from objective_jobs import write_model
 from swarm import Swarm
 from workbook_files import write_xlsx
+
+from p2pnet.language.feedback.saved_examples import SavedExamples
 
 FORMATTED = {
     "15%": (0.15, "0%"),
@@ -76,6 +80,10 @@ def test_tables_are_shared_as_they_look_and_a_review_can_be_undone(tmp_path: Pat
         expect(ann.dialog.locator("dd").first).to_have_text("When?")
         press(ann.dialog, "Close")
 
+        choose(Path(__file__).with_name("libreoffice.xlsx"))  # 15% is a formula's result there
+        expect(replies).to_have_text(list(FORMATTED))
+        press(bob.dialog, "Cancel")
+
         choose(formatted_workbook(tmp_path / "prices.xlsx"))
         expect(replies).to_have_text(list(FORMATTED))
         expect(bob.dialog).to_contain_text("of the sheet “Sheet”")
@@ -104,6 +112,78 @@ def test_tables_are_shared_as_they_look_and_a_review_can_be_undone(tmp_path: Pat
         founder.client.ban(member.peer_id)
         expect(bob.page.get_by_role("banner")).to_contain_text("banned")
         assert not [text for text in bob.page.evaluate("said") if "Trusted nodes" in text]
+
+
+@pytest.mark.more
+def test_an_author_sees_what_was_left_out_and_withdrawn(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm, open_page() as page:
+        expect = browsers.expect
+        founder = swarm.join(*DASHBOARD)
+        link = founder.client.create_community("club", by="ann")["link"]
+        founder.client.import_model(write_model(tmp_path / "small"), name="base", context=64)
+        member = swarm.join(link, "--name", "bob", "--memory", "0", *DASHBOARD)
+        ann, bob = Person(swarm, founder, page), Person(swarm, member, page.context.new_page())
+        bob.open("Chat")
+        chat = bob.chat
+
+        def contribute(*questions: str) -> None:
+            for question in questions:
+                SavedExamples(member.data_dir).save(example(question, "Yes."))
+            press(chat, "Examples")
+            chat.locator("#contribute").click()
+            expect(chat.locator("#outcome")).to_contain_text("You have contributed")
+            press(chat, "Close")
+
+        contribute("Tea?", "Milk?")
+        press(ann.row("Data to review", "2 examples"), "Review")
+        expect(ann.dialog.locator("dd.trained")).to_have_count(2)
+        contribute("Rum?")
+        press(ann.dialog, "Accept")
+        ann.wait_for("its author has replaced")
+        press(ann.dialog, "Close")
+        press(ann.row("Data to review", "3 examples"), "Review")
+        rum = ann.dialog.get_by_role("listitem").filter(has_text="Rum?")
+        rum.get_by_role("checkbox").check()
+        ann.finish("Accept 2 of 3", "Accepted")
+        press(chat, "Examples")
+        expect(chat.locator(".card", has_text="left out by a governor")).to_contain_text(["Rum?"])
+
+        bob.open("Overview")
+        press(bob.row("Accepted data", "2 examples"), "Read")
+        bob.dialog.get_by_label("Withdraw example 1").check()
+        press(bob.dialog, "Withdraw 1")
+        press(bob.dialog, "Withdraw")
+        bob.wait_for("It is withdrawn")
+        told = bob.dialog.locator("#action-detail").inner_text().splitlines()
+        assert [line.startswith("Withdrawn: 1 example") for line in told[:2]] == [True, False]
+        expect(ann.section("Accepted data").locator(".name")).to_contain_text(["1 example"])
+
+
+@pytest.mark.more
+def test_the_base_model_is_switched_before_the_first_release(tmp_path: Path) -> None:
+    """The second model has another tokenizer, in which its letters have other numbers."""
+    other = write_model(tmp_path / "other") / "tokenizer.json"
+    tokenizer = json.loads(other.read_text())
+    vocabulary = tokenizer["model"]["vocab"]
+    letters = string.ascii_lowercase
+    vocabulary |= dict(zip(letters, [vocabulary[each] for each in letters[::-1]], strict=True))
+    other.write_text(json.dumps(tokenizer))
+    with Swarm(tmp_path) as swarm, open_page() as page:
+        expect = browsers.expect
+        founder = swarm.join(*DASHBOARD, *NODE_FLAGS)
+        founder.client.create_community("Chess Club", by="ann")
+        founder.client.import_model(write_model(tmp_path / "small"), name="base", context=64)
+        founder.client.import_model(other.parent, name="base2", context=64)
+        ann = Person(swarm, founder, page)
+        expect(ann.section("The model")).to_contain_text("each member picks one of")
+        press(ann.row("Releases", "base2"), "Use unchanged")
+        ann.finish("Switch", "Members get base2")
+        expect(ann.section("The model")).to_contain_text("v1, base2")
+        press(ann.section("The model"), "Download")
+        ann.wait_for("Save Chess-Club-v1.gguf")
+        press(ann.dialog, "Done")
+        ann.open("Chat")
+        expect(ann.chat.get_by_label("model")).to_have_value("Chess Club")
 
 
 @pytest.mark.more
@@ -149,7 +229,7 @@ def test_a_community_moves_to_another_base_model(tmp_path: Path, mock_hub: MockH
         press(ann.section("Next step"), "Compare replies")
         ann.wait_for("Release week1")
         check_layout(page, "comparison")
-        ann.finish(ann.dialog.locator("[type=submit]").inner_text(), "Released as v2")
+        ann.finish(ann.dialog.locator("#action-buttons button").last.inner_text(), "Released as v2")
         expect(ann.section("The model")).to_contain_text("v2, week1")
         check_layout(page, "released")
         press(ann.section("Training"), "Train")
