@@ -49,7 +49,7 @@ def _lines(name: str, model: Path, parent: Path) -> list[Line]:
         trusted, volunteer = found_community(join, 2)
         log = EventLog(trusted)
         trusted.start("import", model, "--name", "base", "--context", 2048).line(JOB_S)
-        job = "--adapter", "r=8,rounds=2", "--data", data, "--batch-size", 2
+        job = "--adapter", "r=8,rounds=2", "--data", data, "--batch-size", 2, "--allow-strangers"
         trusted.start("train", "base", *job, "--epochs", _EPOCHS, "--detach").line(JOB_S)
         machines = {"trusted node": trusted, "volunteer": volunteer}
         used = _watch(machines, log)

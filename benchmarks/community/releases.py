@@ -46,7 +46,7 @@ def measure_release(directory: Path, run: Run) -> Results:
         times_s, traffic_mib, served = [], [], EventLog(member)
         for week in range(1, run.rounds + 1):
             job = "--adapter", "r=8", "--data", data, "--epochs", week, "--rehearsal", 0
-            founder.finish("train", "base", "--name", f"week{week}", *job)
+            founder.finish("train", "base", "--name", f"week{week}", *job, "--allow-strangers")
             served.keep_only(f"release{week}")
             began, before_bytes = time.monotonic(), member.traffic_bytes()
             release = "--release", "latest", "--of", f"week{week}", "--as", f"release{week}"

@@ -92,7 +92,7 @@ def timed_job(
             member.change_link(FAST)
         for words in setup:
             trusted.finish(*words)
-        trusted.run("train", *earlier, *_MANY_SHORT_STEPS, "--detach")
+        trusted.run("train", *earlier, *_MANY_SHORT_STEPS, "--allow-strangers", "--detach")
         log.wait_for("standing_gained", nodes - 1, JOB_S)
         trusted.run("stop", EARLIER)
         yield _time(members, log, timed)
@@ -105,7 +105,7 @@ def _time(members: Sequence[Machine], log: EventLog, words: Words) -> TimedJob:
         member.limit(share)
     began, before = time.time(), [each.node.cpu_s() for each in members]
     log.keep_only(TIMED)
-    training = trusted.start("train", *words)
+    training = trusted.start("train", *words, "--allow-strangers")
     log.wait_for("round_begun", 1, JOB_S)
     steps = trusted.run("status", TIMED)["job"]["steps"]
     log.wait_for_step("committed", steps)

@@ -43,6 +43,7 @@ from p2pnet.training import jobs as training_jobs
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.dataset_contents import read_samples
 from p2pnet.training.data.intake import Data, recognize, whole_dataset
+from p2pnet.training.data.strangers import check_may_send
 
 if TYPE_CHECKING:
     from torch import nn
@@ -97,6 +98,9 @@ class AsyncClient(Governance, ModelImporter):
             submissions. Defaults to $P2PNET_DATA_DIR, or else ~/.p2pnet.
         kad_protocol: with `bootstrap`, the protocol id of the swarm's DHT, if it is not the
             default. This is not read from the environment.
+        allow_strangers: let machines that nobody has invited get the data that you train on or
+            register. Without it, a public swarm refuses your own data, and a public community
+            trains data outside its mix only on trusted nodes and invited machines.
 
     Raises:
         UsageError: on entry, if no local node is running and `bootstrap` is not given.
@@ -111,12 +115,14 @@ class AsyncClient(Governance, ModelImporter):
         *,
         data_dir: str | Path | None = None,
         kad_protocol: str | None = None,
+        allow_strangers: bool = False,
     ) -> None:
         self._sources = (
             (str(bootstrap),) if isinstance(bootstrap, (str, Path)) else tuple(bootstrap)
         )
         self._data_dir = Path(default_data_dir() if data_dir is None else data_dir).expanduser()
         self._kad_protocol = kad_protocol
+        self._allows_strangers = allow_strangers
         self._stack = ExitStack()
         self._session: Session | None = None
         self._ticket_task: asyncio.Task[None] | None = None
@@ -145,6 +151,7 @@ class AsyncClient(Governance, ModelImporter):
         self._session.downloads = self._data_dir / "downloads"
         self._session.reply_cache = self._data_dir / "replies"
         self._session.prompt_choices = self._data_dir / "prompts"
+        self._session.allows_strangers = self._allows_strangers
         self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
 
     async def _open_for_trio(self) -> None:
@@ -391,6 +398,7 @@ class AsyncClient(Governance, ModelImporter):
         owner = self.owner()
         graph = await (await self.network(model)).graph() if model else None
         given = await recognize(data, columns=columns, label=label, task=task)
+        await check_may_send(self.session, given)
         source = await whole_dataset(given, "register_data")
         dataset = await source.register(self.session, owner, name, graph, license)
         return await row_of(self.session, dataset, await datasets.holders_of(self.session, dataset))

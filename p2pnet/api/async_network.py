@@ -36,6 +36,7 @@ from p2pnet.training.continuation import (
 )
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.intake import Data, recognize, whole_dataset, with_batch_size
+from p2pnet.training.data.strangers import check_may_send
 from p2pnet.training.fine_tuning import (
     USUAL_ADAPTER,
     BaseModel,
@@ -144,6 +145,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             data = await with_timeout(mix_references(session))
         tuned = self
         source = await whole_dataset(await read(data, self._data), "fine_tune", self._data)
+        await check_may_send(session, source)  # before an adapter is created
         if request.adaptation is not None:
             start = await with_timeout(starting_model(session, self.info))
             base = self if start is self.info else type(self)(self._client, start)

@@ -145,11 +145,17 @@ class Client:
         *,
         data_dir: str | Path | None = None,
         kad_protocol: str | None = None,
+        allow_strangers: bool = False,
     ) -> None:
         self._stack = ExitStack()
         try:
             self.thread = self._stack.enter_context(AsyncioThread("p2pnet-client-grpc"))
-            self._twin = AsyncClient(bootstrap, data_dir=data_dir, kad_protocol=kad_protocol)
+            self._twin = AsyncClient(
+                bootstrap,
+                data_dir=data_dir,
+                kad_protocol=kad_protocol,
+                allow_strangers=allow_strangers,
+            )
             self._stack.callback(lambda: self.run(self._twin.close()))
             self.run(self._twin.open())
         except BaseException:

@@ -25,6 +25,7 @@ from p2pnet.records.access import TICKET_MS_MAX
 from p2pnet.training import commits
 from p2pnet.training.data.intake import Data, recognize, whole_dataset
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.data.strangers import check_may_send
 from p2pnet.training.epochs import all_samples
 from p2pnet.training.feeder.step_queue import QueuedBatch, StepQueue
 from p2pnet.v1 import orchestrator_pb2
@@ -36,6 +37,7 @@ class NetworkBase:
     def __init__(self, client: Connected, info: NetworkInfo) -> None:
         self._client, self._network = client, NetworkHandle(client, info)
         self._data, self._steps = NetworkData(self._network), StepQueue(self._network)
+        self._may_send_batches = False
 
     @property
     def info(self) -> NetworkInfo:
@@ -116,6 +118,7 @@ class NetworkBase:
         """
         session, owner = self._client.session, self._client.owner()
         source = await whole_dataset(await recognize(data, self._data), "register_data", self._data)
+        await check_may_send(session, source)
         dataset_id, _ = await self._data.upload(source)
         dataset, holders = await with_timeout(datasets.existing(session, dataset_id))
         if not dataset.about.expires_at_ms:
@@ -127,6 +130,9 @@ class NetworkBase:
 
     async def give(self, x: Any, y: Any) -> QueuedBatch:
         """Queues a batch. Waits for space in the queue, but not until the step is decided."""
+        if not self._may_send_batches:  # asking the node for each batch would slow every step
+            await check_may_send(self._client.session, (x, y))
+            self._may_send_batches = True
         return await self._steps.give(x, y)
 
     async def finish(self) -> int:

@@ -41,6 +41,7 @@ from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.epoch_size import loaded_size, stored_size
 from p2pnet.training.data.intake import Data, job_data, recognize, with_batch_size
 from p2pnet.training.data.overlap import overlap_message, overlap_warning
+from p2pnet.training.data.strangers import check_may_send, excludes_strangers
 from p2pnet.training.data.training_data import TrainingData
 from p2pnet.training.epochs import Batches, Epochs, Recognized, all_samples, epochs_of
 from p2pnet.training.expected_time import state_recipe
@@ -174,9 +175,12 @@ class NetworkTrainer(NetworkBase):
         if data is None:
             data = await mix_references(self._network.session)
         data = await recognize(data, self._data)
+        await check_may_send(self._network.session, data)
         if validation is None:
             return data, None
-        return data, await recognize(validation, self._data, held_out=True)
+        validation = await recognize(validation, self._data, held_out=True)
+        await check_may_send(self._network.session, validation)
+        return data, validation
 
     async def _job_data(
         self, data: Recognized, validation: Recognized | None
@@ -298,6 +302,8 @@ class NetworkTrainer(NetworkBase):
         data = await self._data.open(data)
         data.read_for(terms.objective)
         network, epoch = self._network, await self._data.for_job(data)
+        if graph.rounds:  # otherwise no volunteer takes part
+            terms.excludes_strangers = await excludes_strangers(network.session, data)
         if options.get("batch_size") is None and has_recipe(graph, terms):
             terms.batch_size = await usual_batch_size(
                 network.session, graph, terms, epoch, network.info
@@ -435,7 +441,7 @@ class NetworkTrainer(NetworkBase):
         """Trains one step and returns its loss. `finish` or the next commit makes it durable."""
         ResumeFile(self._network).delete()
         try:
-            queued = await self._steps.give(x, y)
+            queued = await self.give(x, y)
             graph = await self.graph()
             timeout_s = STEP_TIMEOUT_S + mode_of(graph).slow_step_s(
                 queued.samples * graph.max_length

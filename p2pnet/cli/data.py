@@ -82,6 +82,10 @@ def data() -> None:
     "--license", metavar="ID", default="",
     help="The data's licence, such as cc-by-4.0, for the cards of models that are trained on it.",
 )  # fmt: skip
+@click.option(
+    "--allow-strangers", is_flag=True,
+    help="In a public swarm: agree that strangers' machines store the data, and train on it.",
+)  # fmt: skip
 @table_options
 @client_options
 def register(
@@ -91,6 +95,7 @@ def register(
     model: str,
     max_length: int | None,
     license: str,
+    allow_strangers: bool,
     common: CommonOptions,
 ) -> None:
     """Store the data REF (as for `train --data`) on peers, under a name.
@@ -114,7 +119,7 @@ def register(
         name, ref = named or "", name
     chosen = apply_table_options(click.get_current_context(), None, ref)
     found = TrainingData(chosen, max_length=max_length)  # reports an invalid file before connecting
-    with common.connect() as client:
+    with common.connect(allow_strangers=allow_strangers) as client:
         row = client.register_data(name, found, model, license=license)
         readers = readers_of_new_dataset(client.run(client.session.policy()))
     # A file or folder of that name would take precedence.

@@ -305,12 +305,17 @@ class CommonOptions:
     as_json: bool
 
     @contextmanager
-    def connect(self) -> Iterator[Client]:
+    def connect(self, *, allow_strangers: bool = False) -> Iterator[Client]:
         """Opens a client, for use in a `with` statement."""
         from p2pnet.api.blocking import Client
         from p2pnet.cli.error_messages import advising_restart
 
-        client = Client(self.bootstrap, data_dir=self.data_dir, kad_protocol=self.kad_protocol)
+        client = Client(
+            self.bootstrap,
+            data_dir=self.data_dir,
+            kad_protocol=self.kad_protocol,
+            allow_strangers=allow_strangers,
+        )
         with client, advising_restart(client):
             yield client
 

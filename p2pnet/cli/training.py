@@ -87,7 +87,7 @@ def training_options(
 
 
 _SECTIONS = {
-    "Data": "--data --max-length --columns --label --seed",
+    "Data": "--data --max-length --columns --label --seed --allow-strangers",
     "Optimization": "--epochs --batch-size --lr --schedule --warmup",
     "LoRA adapters": "--adapter --name --rehearsal",
     "Preferences and rewards": (
@@ -200,6 +200,12 @@ _SECTIONS = {
     "with. A community's new adapter starts from the base model, however little is new, and "
     "replaces an interrupted one that continued the release's.",
 )  # fmt: skip
+@click.option(
+    "--allow-strangers", is_flag=True,
+    help="Let machines that nobody has invited get the data. A public swarm needs this for your "
+    "own files. Without it, a public community trains data outside its mix only on trusted nodes "
+    "and invited machines.",
+)  # fmt: skip
 @traced
 @client_options
 def train(
@@ -215,6 +221,7 @@ def train(
     validation_refs: tuple[str, ...],
     log: Path | None,
     again: bool,
+    allow_strangers: bool,
     common: CommonOptions,
     **options: Unpack[TrainingOptions],
 ) -> None:
@@ -255,7 +262,7 @@ def train(
             f"--log {command_line(str(log))}` follows the job"
         )
     data = TrainingData(refs, max_length=max_length) if refs else None
-    with common.connect() as client:
+    with common.connect(allow_strangers=allow_strangers) as client:
         try:
             data = data or TrainingData(client.training_mix(), max_length=max_length)
         except UsageError as error:

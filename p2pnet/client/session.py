@@ -84,12 +84,14 @@ class Session(NodeConnection, Transfers):
         downloads: likewise for the interrupted downloads of large states.
         reply_cache: likewise for what frozen weights have answered; see `ReplyCache`.
         prompt_choices: likewise for where the user's prompts may go; see `PromptChoice`.
+        allows_strangers: whether the user lets uninvited machines have their training data.
     """
 
     token_cache: Path | None = None
     downloads: Path | None = None
     reply_cache: Path | None = None
     prompt_choices: Path | None = None
+    allows_strangers = False
 
     def __init__(
         self, socket: Path, keys: Sequence[KeyPair] = (), tickets: Sequence[bytes] = ()

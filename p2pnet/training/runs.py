@@ -393,6 +393,7 @@ async def _job_digest(session: Session, terms: log_pb2.JobBegin, saved: str | No
     """
     settings, data = copy(terms), b""
     settings.dataset = settings.validation = ""
+    settings.excludes_strangers = False  # other machines continue the same work
     for dataset_id in filter(None, (terms.dataset, terms.validation)):
         dataset, _ = await datasets.existing(session, dataset_id)
         data += b"".join(dataset.about.shards) + b"\0"

@@ -267,6 +267,7 @@ class Site:
         self.node = start_node(swarm, is_public=setting == PUBLIC_SWARM)
         self.nodes, self._client = [self.node], self.node.client
         self._run, self._session = self._client.run, self._client.session
+        self._session.allows_strangers = True  # so that the job's machines have the marks
         self._marks = {text: encodings(text) for text in TEXTS}
         self._community_id = ""
         self._logs: list[History] = []

@@ -280,7 +280,7 @@ def test_a_member_that_never_gets_ready_leaves_the_pool_if_most_are(
     hosts = SimpleNamespace(alive="Txyz", is_leaving=lambda _: False, members={})
     network = SimpleNamespace(
         trusted=("T",), hosts=hosts, now=0.0, graph=SimpleNamespace(nodes=(), is_packed=False),
-        access=SimpleNamespace(export=ANYONE), parsed_manifest=None,
+        access=SimpleNamespace(export=ANYONE), parsed_manifest=None, job=None,
     )  # fmt: skip
     core = roster.Roster(cast(Any, network), cast(Any, records))
     core.follow_members()

@@ -104,6 +104,7 @@ class Rounds:
             trusted=self._trusted,
             hosts=SimpleNamespace(alive=self._all, members={}, is_leaving=lambda peer: False),
             access=Access(),
+            job=None,
             now=0.0,
             committed_step=0,
             emit=_ignore,

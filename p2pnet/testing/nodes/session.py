@@ -30,6 +30,8 @@ _CONTROL_S = 0.001
 class ClientSession(Session):
     """A client session whose local node is replaced by `records`."""
 
+    allows_strangers = True  # simulated data is no secret
+
     def __init__(self, dialer: Dialer, records: Records) -> None:
         self._dht = records
         self._dialer: Any = dialer

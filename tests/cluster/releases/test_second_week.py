@@ -179,7 +179,8 @@ def outage(week: Week) -> None:
 
 
 def third_generation(week: Week) -> None:
-    week.train("atlas", "third", f"--epochs 3 --data {week.folder}/nonsense.jsonl")
+    nonsense = week.folder / "nonsense.jsonl"
+    week.train("atlas", "third", f"--epochs 3 --data {nonsense} --allow-strangers")
     week.updates("third")
     stopped = week.ann.attempt("p2pnet propose --release latest --of third")
     assert (stopped.rc, "To release it anyway" in stopped.err) == (1, True)

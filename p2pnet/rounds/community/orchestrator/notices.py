@@ -23,6 +23,7 @@ CAUGHT_LISTED_MAX = 3
 NO_VOLUNTEERS = (
     "only trusted nodes train it: volunteers would need its weights, and `export` is restricted"
 )
+NO_STRANGERS = "only trusted nodes and invited machines train it: its data is outside the mix"
 DOUBTED = (
     "trusted nodes cannot reproduce most volunteers' results, so nobody is penalized for now: "
     "test their memory, and update p2pnet on them"
@@ -97,6 +98,8 @@ class Notices:
             notes.append(DOUBTED)
         if not self._roster.admits_volunteers:
             notes.append(NO_VOLUNTEERS)
+        elif self._roster.excludes_strangers:
+            notes.append(NO_STRANGERS)
         return "; ".join((*notes, *self._caught_notes(history)))
 
     def _caught_notes(self, history: History) -> list[str]:

@@ -77,6 +77,15 @@ class Roster(Participants):
         """Whether strangers may have the weights, without which they cannot train."""
         return self._network.access.export == ANYONE
 
+    @property
+    def excludes_strangers(self) -> bool:
+        """Whether the job's data is only for trusted nodes and invited machines."""
+        job = self._network.job
+        return job is not None and job.begin.excludes_strangers and self.trust.is_public
+
+    def _may_have_data(self, peer: str) -> bool:
+        return not self.excludes_strangers or self.trust.is_invited(peer)
+
     def follow_members(self, working: Container[str] = ()) -> None:
         """Adds the members that have joined, and forgets those that are gone or leaving."""
         now = self._network.now
@@ -114,7 +123,7 @@ class Roster(Participants):
     def _candidates(self) -> Iterable[str]:
         hosts, admits_volunteers = self._network.hosts, self.admits_volunteers
         for peer in hosts.alive:
-            if hosts.is_leaving(peer):
+            if hosts.is_leaving(peer) or not self._may_have_data(peer):
                 continue
             if (admits_volunteers or peer in self.trust.exempt) and self._offers_work(peer):
                 yield peer
@@ -148,7 +157,9 @@ class Roster(Participants):
 
     def is_assigned(self, peer: str) -> bool:
         """See `Participants`. A peer that may not train is polled only to be told why."""
-        return super().is_assigned(peer) and self.trust.may_train(peer)
+        return (
+            super().is_assigned(peer) and self.trust.may_train(peer) and self._may_have_data(peer)
+        )
 
     def is_ready(self, peer: str) -> bool:
         """Whether a peer has loaded the job, and may run an inner loop."""

@@ -128,6 +128,15 @@ class Trust:
         """The invitation of a volunteer's seat, or "". One person may hold all of its seats."""
         return invitation_in(self._seats.seat_of(peer))
 
+    @property
+    def is_public(self) -> bool:
+        """Whether the community has members that nobody has invited."""
+        return not self._policy().is_private
+
+    def is_invited(self, peer: str) -> bool:
+        """Whether a peer is a trusted node, or has a seat."""
+        return peer in self.exempt or bool(self._seats.seat_of(peer))
+
     def is_identified(self, peer: str) -> bool:
         """Whether it is known who answers for a peer."""
         return peer in self._groups or peer in self.exempt
