@@ -24,17 +24,17 @@ from p2pnet.client.exported_files import (
     Exported,
 )
 from p2pnet.client.networks import access_of
+from p2pnet.client.owners_commit import check_owners_commit, committed_for
 from p2pnet.client.provenance import inheritance_from
 from p2pnet.client.release_checks import (
     check_digest,
     check_one_step,
     check_states,
-    committed,
     digest_of,
     signed_digest,
 )
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.stored_commits import commit_to_export
+from p2pnet.client.stored_commits import FoundCommit, commit_to_export
 from p2pnet.compute.state import decode_state, encode_export, model_digest, weights_of
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ResourceError, UsageError
@@ -63,6 +63,7 @@ class NetworkWeights(NetworkBase):
 
         Raises:
             NotFoundError: peers no longer keep that commit.
+            UsageError: in a public swarm, a stranger has orchestrated your network: give a `step`.
             ForgedError: the network is a release, and its weights differ from the signed ones.
         """
         info = self.info
@@ -81,23 +82,24 @@ class NetworkWeights(NetworkBase):
     async def digest(self) -> str:
         """Returns the model digest: the SHA-256 of the weights, in hex."""
         network = self._network
-        work = digest_of(network.session, network.info, await self._states(None))
+        work = digest_of(network.session, network.info, (await self._commit(None)).states)
         check_digest(network.info, digest := await with_timeout(work, STEP_TIMEOUT_S))
         return digest
 
-    async def copy(self, name: str, to: str | None = None) -> Self:
+    async def copy(self, name: str, to: str | None = None, *, step: int | None = None) -> Self:
         """Creates an independent network from the latest commit, including the optimizer state.
 
         Args:
             to: where the copy's log and states are stored: a URL as for `join --state`, or "" for
                 peers. By default they go where those of any network that you submit go.
+            step: the step of the commit to copy instead.
 
         Raises:
             UsageError: the name is taken, or the store cannot be used from this machine.
         """
         await self.finish()
         session, owner = self._client.session, self._client.owner()
-        copied, _ = await copy_network(session, owner, self.info, name, to=to)
+        copied, _ = await copy_network(session, owner, self.info, name, step, to)
         return type(self)(self._client, copied)
 
     async def _weights_of(self, vnodes: list[str], states: States) -> dict[str, Array]:
@@ -128,6 +130,14 @@ class NetworkWeights(NetworkBase):
 
     async def _step_and_states(self, step: int | None) -> tuple[int, States]:
         """Like `_states`, also with the commit's step, which is 0 in a frozen network."""
+        found = await self._commit(step)
+        if step is None:
+            network, graph = self._network, await self.graph()
+            check = check_owners_commit(network.session, self.info, graph, network.owner(), found)
+            await with_timeout(check)
+        return found.step, found.states
+
+    async def _commit(self, step: int | None) -> FoundCommit:
         await self._steps.finish()
         network = self._network
         graph = await network.graph()
@@ -232,7 +242,7 @@ async def copy_network(
 
     status = await session.status(network)
     graph = from_json(status.graph)
-    step, states = await committed(session, network, graph, step)
+    step, states = await committed_for(session, network, graph, owner, step)
     await check_states(session, network, states)
     access = inherited_access(await session.policy(), access_of(status, graph))
     graph = with_access(replace(graph, name=name), access)

@@ -234,7 +234,7 @@ def _commit_line(row: dict[str, Any]) -> str:
     ".gguf also int8 or int4.",
 )  # fmt: skip
 @click.option(
-    "--step", type=Integer(1),
+    "--step", type=Integer(0),
     help="Export an earlier commit that was kept (`train --keep`), or a charter's earlier release.",
 )  # fmt: skip
 @option(
@@ -257,7 +257,8 @@ def export(
     """Write a network's last committed weights to a file.
 
     If the network cannot run, as when the other machines are gone, its owner gets the last commit
-    that their own node holds, and is told its step.
+    that their own node holds, and is told its step. If a stranger has orchestrated it in a public
+    swarm, its owner must choose between their own node's last commit and a later one, by --step.
 
     Tensors are named VNODE.PARAM, or as in the state_dict of a torch module. An ONNX file has the
     network's named inputs, a dynamic batch size, and one output, "output". A release is verified

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.release_checks import committed, with_weights
@@ -28,21 +29,29 @@ logger = logging.getLogger(__name__)
 _UNABLE_TO_COMMIT = ("waiting", "uncommitted", "lost")  # states of a network
 
 
+class FoundCommit(NamedTuple):
+    """A commit. `history` is the copy of the log that names it, if no quorum was asked."""
+
+    step: int
+    states: States
+    history: History | None = None
+
+
 async def commit_to_export(
     session: Session, network: NetworkInfo, graph: CompiledGraph, user: KeyPair, step: int | None
-) -> tuple[int, States]:
+) -> FoundCommit:
     """Like `committed`. If that cannot succeed, the owner gets the last commit that is online."""
     is_owner = network.manifest is not None and network.manifest.public_key == user.public_key
     if not is_owner or network.state_url:
-        return await committed(session, network, graph, step)
+        return FoundCommit(*await committed(session, network, graph, step))
 
-    async def stored(why: str) -> tuple[int, States] | None:
+    async def stored(why: str) -> FoundCommit | None:
         found = await _last_stored(session, network, graph, step)
         if found is not None and step is None and graph.trainable:
             logger.warning(
                 "these are the weights of %s after step %d, the last commit that the online "
                 "machines hold. Newer commits may exist, since %s",
-                network.name, found[0], why,
+                network.name, found.step, why,
             )  # fmt: skip
         return found
 
@@ -51,20 +60,20 @@ async def commit_to_export(
         is_stalled = status.state in _UNABLE_TO_COMMIT or status.waits_for
         if is_stalled and (found := await stored(f"it is {status.state}: {status.detail}")):
             return found
-        last = await committed(session, network, graph, step)
+        last = FoundCommit(*await committed(session, network, graph, step))
     except RemoteError as error:
         if found := await stored(f"it cannot commit now: {error}"):
             return found
         raise
     online = await _online(session)
-    if all(online.intersection(ref.holders) for ref in _trained(graph, last[1]).values()):
+    if all(online.intersection(ref.holders) for ref in trained_states(graph, last.states).values()):
         return last
-    return await stored(f"the holders of step {last[0]} are offline") or last
+    return await stored(f"the holders of step {last.step} are offline") or last
 
 
 async def _last_stored(
     session: Session, network: NetworkInfo, graph: CompiledGraph, wanted: int | None
-) -> tuple[int, States] | None:
+) -> FoundCommit | None:
     """The last commit, or that of a step, whose trained states are here or on online holders."""
     log = (await find_logs(session, network.network_id)).get(network.network_id)
     if log is None:
@@ -79,7 +88,7 @@ async def _last_stored(
         return False
 
     async def is_complete(states: States) -> bool:
-        for ref in _trained(graph, states).values():
+        for ref in trained_states(graph, states).values():
             if not await is_stored(ref):
                 return False
         return True
@@ -90,7 +99,7 @@ async def _last_stored(
             history = await read_from_any(session, network.network_id, sources)
             for step, states in _commits(history, graph):
                 if wanted in (None, step) and await is_complete(states):
-                    return step, states
+                    return FoundCommit(step, states, history)
     return None
 
 
@@ -110,7 +119,7 @@ def _commits(history: History, graph: CompiledGraph) -> Sequence[tuple[int, Stat
     return [(step, commits[step]) for step in sorted(commits, reverse=True)]
 
 
-def _trained(graph: CompiledGraph, states: States) -> States:
+def trained_states(graph: CompiledGraph, states: States) -> States:
     """The states that differ between commits. An adapter is exported without the others."""
     return {vnode: ref for vnode, ref in states.items() if not graph.is_frozen(vnode)}
 

@@ -23,8 +23,9 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.text import decode_text
 from p2pnet.client import submission
 from p2pnet.client.networks import access_of, has_guarded_states
+from p2pnet.client.owners_commit import committed_for
 from p2pnet.client.provenance import inheritance_from
-from p2pnet.client.release_checks import check_states, committed
+from p2pnet.client.release_checks import check_states
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
 from p2pnet.compute.state import OPTIMIZER, PARAM, decode_state, encode_state
@@ -140,7 +141,7 @@ async def adapt(
                 f"name with --adapter r={adaptation.rank},name=NAME"
             )
         return known
-    step, snapshot = await committed(session, network, graph)
+    step, snapshot = await committed_for(session, network, graph, owner, None)
     inherited = inherited or await inheritance_from(session, network, "adapted", step)
     await check_states(session, network, snapshot)
     guarded = has_guarded_states(status, graph)

@@ -508,9 +508,25 @@ class History:
 
     @property
     def kept(self) -> tuple[log_pb2.Commit, ...]:
-        """The commits that are retained at any age: the last run's start, and a job's own."""
-        start = () if self.commits.run_start is None else (self.commits.run_start,)
-        return *start, *(() if self.job is None else self.job.kept)
+        """The commits that are retained at any age: a run's start, the owner's, and a job's."""
+        kept = (each for each in (self.commits.owners, self.commits.run_start) if each is not None)
+        return *kept, *(() if self.job is None else self.job.kept)
+
+    def owners_commit(self, step: int) -> log_pb2.Commit | None:
+        """The commit of a step, if only the owner's node has orchestrated the training up to it.
+
+        A stored commit may not say that of the earlier ones, and then its signer decides.
+        """
+        manifest, genesis = self.parsed_manifest, self.genesis
+        if manifest is None or genesis is None:
+            return None
+        for signed in reversed(self._valid_entries()):
+            entry = log_pb2.LogEntry.FromString(signed.payload)
+            if entry.HasField("commit") and entry.commit.step == step:
+                follows_stranger = entry.commit.HasField("is_owners") and not entry.commit.is_owners
+                is_own = keys.peer_id_of(signed.public_key) == manifest.owner_node
+                return entry.commit if is_own and not follows_stranger else None
+        return _genesis_commit(genesis) if step == genesis.step else None
 
     @property
     def restorable(self) -> dict[int, log_pb2.Commit]:
@@ -706,6 +722,9 @@ def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:
         return f"a commit is signed by {signer}, but {history.orchestrator} holds the claim"
     if history.commit is not None and commit.step <= history.commit.step:
         return f"a commit is of step {commit.step}, but step {history.commit.step} is committed"
+    manifest = history.parsed_manifest
+    if commit.is_owners and manifest is not None and signer != manifest.owner_node:
+        return f"a commit claims to be the owner's, but is signed by {signer}"
     return ""
 
 

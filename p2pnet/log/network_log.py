@@ -6,7 +6,7 @@ import asyncio
 import logging
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -103,6 +103,14 @@ class Log(ABC):
     def genesis(self) -> log_pb2.Genesis | None:
         """The graph and initial states; None until the first claim has been read."""
         return self._known.genesis
+
+    @property
+    def owners_states(self) -> Mapping[str, common_pb2.BlobRef]:
+        """Those of the owner's last commit, if another node orchestrates; as of the last read."""
+        known, commit = self._known, self._known.commits.owners
+        if commit is None or known.parsed_manifest is None:
+            return {}
+        return {} if known.orchestrator == known.parsed_manifest.owner_node else commit.states
 
     @property
     def size_bytes(self) -> int:

@@ -80,6 +80,7 @@ def new_commit(
     untrained: Sequence[range] = (),
     unverified: Sequence[str] = (),
     run_start: int | None = None,
+    is_owners: bool | None = None,
 ) -> common_pb2.Signed:
     """A commit of a snapshot, in the current term.
 
@@ -91,6 +92,7 @@ def new_commit(
         untrained: the positions of the job that are left.
         unverified: the authors of the round's updates that nobody has replayed.
         run_start: the step of the commit from which its run began.
+        is_owners: see `Commit`; None outside a public swarm.
     """
     loss, correct, samples = result or (0.0, 0, 0)
     commit = log_pb2.Commit(
@@ -108,6 +110,7 @@ def new_commit(
         unverified=with_unverified(history.commit or _inherited(history), unverified, step),
         protocol_version=PROTOCOL_VERSION,
         run_start=run_start,
+        is_owners=is_owners,
     )
     named = None if log_replicas is None else sorted(log_replicas)
     return _sign(history, key, log_pb2.LogEntry(commit=commit), named)

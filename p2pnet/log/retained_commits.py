@@ -5,6 +5,7 @@ ask for more (`keep` in a spec), to undo damage that is noticed late. Their spac
 age, so a few commits reach back almost to the beginning, yet a revert loses little good work.
 
 The commit from which the last run began is retained besides, so that a whole run can be undone.
+So is, in a public swarm, the last one that needs no trust in a stranger; see `Commit.is_owners`.
 
 Sans-I/O.
 """
@@ -22,11 +23,12 @@ from p2pnet.v1 import log_pb2
 
 @dataclass(frozen=True, slots=True)
 class RetainedCommits:
-    """A network's retained commits, in order; at most `most` of them, and the last run's start."""
+    """A network's retained commits, in order: at most `most`, besides `run_start` and `owners`."""
 
     most: int = KEEP_MIN
     commits: tuple[log_pb2.Commit, ...] = ()
     run_start: log_pb2.Commit | None = None
+    owners: log_pb2.Commit | None = None
 
     @property
     def last(self) -> log_pb2.Commit | None:
@@ -43,7 +45,8 @@ class RetainedCommits:
         kept = [*self.commits, commit]
         if len(kept) > self.most:
             del kept[_index_to_evict([int(earlier.step) for earlier in kept])]
-        return replace(self, commits=tuple(kept), run_start=run_start)
+        owners = commit if commit.is_owners else self.owners
+        return replace(self, commits=tuple(kept), run_start=run_start, owners=owners)
 
     def back_to(self, step: int) -> Self:
         """A copy without the commits after `step`, which were undone."""
@@ -51,7 +54,10 @@ class RetainedCommits:
         if self.most == KEEP_MIN:  # the states of the commit before it are already deleted
             kept = kept[-1:]
         run_start = self.run_start if self.run_start and self.run_start.step < step else None
-        return replace(self, commits=kept, run_start=run_start)
+        owners = self.owners
+        if owners is not None and owners.step > step:
+            owners = kept[-1] if kept and kept[-1].is_owners else None
+        return replace(self, commits=kept, run_start=run_start, owners=owners)
 
 
 def _index_to_evict(steps: Sequence[int]) -> int:

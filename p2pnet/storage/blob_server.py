@@ -61,8 +61,8 @@ class BlobServer:
     Attributes:
         check_claimant: verifies that a caller may decide which of a network's states to retain;
             if unset, nobody may.
-        frozen_states: a frozen network's states according to its log, known after
-            `check_claimant`. No orchestrator can have them deleted.
+        protected_states: a frozen network's states, or those of its owner's last commit; known
+            from its log after `check_claimant`. No orchestrator can have them deleted.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class BlobServer:
         self._local, self._finder, self._shards, self._networks = local, finder, shards, networks
         self._store, self._downloads, self._swarm = local.store, finder.downloads, swarm
         self.check_claimant: CheckClaimant | None = None
-        self.frozen_states: Callable[[str], Mapping[str, BlobRef]] = lambda _: {}
+        self.protected_states: Callable[[str], Mapping[str, BlobRef]] = lambda _: {}
         self._uploads: dict[bytes, int] = {}  # streams, by digest
         self._tracker = Tracker(random.Random(swarm.keypair.peer_id))
         self._polls: dict[Key, asyncio.Future[int]] = {}
@@ -165,9 +165,9 @@ class BlobServer:
                 "this peer cannot check who orchestrates the network", code=NOT_GRANTED
             )
         await self.check_claimant(network_id, caller.peer_id, request.claim)
-        frozen = {ref.digest: None for ref in self.frozen_states(network_id).values()}
-        named = [*request.digests, *frozen]
-        spare = [digest for digest in request.spare if digest not in frozen]
+        protected = {ref.digest: None for ref in self.protected_states(network_id).values()}
+        named = [*request.digests, *protected]
+        spare = [digest for digest in request.spare if digest not in protected]
         await local.delete(local.retention.retain(network_id, named, self._swarm.now(), spare))
         return RetainReply()
 

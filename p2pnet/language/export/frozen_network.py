@@ -11,8 +11,9 @@ from itertools import count
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import names, submission
 from p2pnet.client.networks import access_of, has_guarded_states
+from p2pnet.client.owners_commit import committed_for
 from p2pnet.client.provenance import inheritance_from
-from p2pnet.client.release_checks import check_states, committed
+from p2pnet.client.release_checks import check_states
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import Delta, LazyState, held_state
 from p2pnet.data.labels import NAMELESS
@@ -189,7 +190,7 @@ async def merge_network(
     """Submits the merged network of a commit, with the same access; see `AsyncNetwork.merge`."""
     status = await session.status(network)
     graph = from_json(status.graph)
-    step, states = await committed(session, network, graph, step)
+    step, states = await committed_for(session, network, graph, owner, step)
     inherited = await inheritance_from(session, network, "merged", step)
     await check_states(session, network, states)
     access = inherited_access(await session.policy(), access_of(status, graph))

@@ -263,6 +263,7 @@ class Commits:
             untrained=snapshot.untrained,
             unverified=snapshot.unverified,
             run_start=self.run_start,
+            is_owners=self._is_owners(),
         )
         try:
             check_new_entry(entry, network.history)
@@ -271,6 +272,14 @@ class Commits:
             self._snapshots.forget_stored()
             return None
         return entry
+
+    def _is_owners(self) -> bool | None:
+        """The value of `Commit.is_owners` for the next commit."""
+        network = self._network
+        if not network.exempt_host:  # the swarm is not public
+            return None
+        is_owner_node = network.key.peer_id == network.parsed_manifest.owner_node
+        return is_owner_node and network.history.owners_commit(network.committed_step) is not None
 
     def _losses(self, step: int) -> log_pb2.Losses | None:
         """The losses for the commit of a step; see `p2pnet.log.loss_curve`."""

@@ -140,7 +140,7 @@ class Host:
             answers.hop, answers.bytes_max, screen, lambda: not swarm.policy().serves_strangers
         )
         blobs.server.check_claimant = hosted.check_claimant
-        blobs.server.frozen_states = hosted.frozen_states
+        blobs.server.protected_states = hosted.protected_states
         compute.gpu_dropped = self._gpu_dropped
         self._gpu_release: asyncio.Task[None] | None = None
         self._readying = 0

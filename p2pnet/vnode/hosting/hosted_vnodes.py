@@ -40,6 +40,7 @@ class Hosting:
         memory: the node's reservation table.
         ask, claims: see `TenancyShell.ask` and `Tenancy.claims`.
         frozen_states: returns a network's immutable states, according to its log.
+        protected_states: likewise, those that no orchestrator may delete.
         claimants: the peer ids of the networks' orchestrators. Other threads read it, so it is
             replaced, never modified.
     """
@@ -63,6 +64,7 @@ class Hosting:
         self.memory = self._tenancy.core.memory
         self.ask, self.claims = self._tenancy.ask, self._tenancy.core.claims
         self.frozen_states = self._tenancy.frozen_states
+        self.protected_states = self._tenancy.protected_states
         self._ended = ended
         self._closing = TaskSet("dropped VNodes")
 

@@ -33,15 +33,20 @@ READ_LOG_S = 60.0  # without a new entry
 
 
 class Logs:
-    """Reads logs for `Tenancy`, and remembers the states of frozen networks."""
+    """Reads logs for `Tenancy`, and remembers the states that no orchestrator may delete."""
 
     def __init__(self, swarm: Peers) -> None:
         self._cache = LogCache(swarm)
         self._frozen: dict[str, States] = {}  # by network id
+        self._owners: dict[str, States] = {}  # likewise; see `Log.owners_states`
 
     def frozen_states(self, network_id: str) -> States:
         """A known network's immutable states, once its log has been read."""
         return self._frozen.get(network_id, {})
+
+    def protected_states(self, network_id: str) -> States:
+        """Its `frozen_states`, or else those of its owner's last commit."""
+        return self.frozen_states(network_id) or self._owners.get(network_id, {})
 
     async def read(self, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:
         """Reads a log from a slot.
@@ -60,11 +65,13 @@ class Logs:
             ) from None
         if log.genesis is not None and wanted.network_id not in self._frozen:
             self._frozen[wanted.network_id] = frozen_states(log.genesis)
+        self._owners[wanted.network_id] = log.owners_states
         return entries
 
     def tidy(self, is_known: Callable[[str], bool]) -> None:
         """Forgets logs of unknown networks, and the least recently read ones over the limits."""
         self._frozen = {key: states for key, states in self._frozen.items() if is_known(key)}
+        self._owners = {key: states for key, states in self._owners.items() if is_known(key)}
         self._cache.evict(is_known)
 
 
@@ -143,6 +150,7 @@ class TenancyShell:
         self.core = Tenancy.load(limits, files.read_all())
         self._logs = Logs(swarm)
         self.frozen_states = self._logs.frozen_states
+        self.protected_states = self._logs.protected_states
         self._decided: list[m.Effect] = []  # effects of the current event
         self._batches: asyncio.Queue[Sequence[m.Effect]] = asyncio.Queue()
         self._driver = Driver[m.Event, m.Effect, RefusedError | None](

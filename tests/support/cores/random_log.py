@@ -35,7 +35,9 @@ class RandomLog:
 
     def __init__(self, seed: int, keep: int) -> None:
         self.rng = random.Random(seed)
-        self.open = given.manifest(anybody=True, spec_digest=GRAPHS[keep].digest)
+        self.open = given.manifest(
+            anybody=True, spec_digest=GRAPHS[keep].digest, owner_node=A.peer_id
+        )
         self.history = History(given.network_of(self.open))
         genesis = log_pb2.Genesis(graph=GRAPHS[keep].to_json())
         self.history.add(given.claim(self.history, A, self.open, genesis=genesis, **self.hosts()))
@@ -82,7 +84,12 @@ class RandomLog:
             case _:
                 states = given.states(f"{here} {now}")
                 step, start = here + rng.randint(1, 9), self._run_start(here, now)
-                self.add(new_commit(history, self.key, step, states, run_start=start))
+                is_owners = self.key == A and history.owners_commit(here) is not None
+                self.add(
+                    new_commit(
+                        history, self.key, step, states, run_start=start, is_owners=is_owners
+                    )
+                )
 
     def _run_start(self, here: int, now: int) -> int:
         """Most commits continue the run of the last one."""
