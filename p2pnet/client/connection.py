@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
 from p2pnet.base.backoff import Backoff
+from p2pnet.base.keys import short
 from p2pnet.base.progress_shell import progress_timeout
+from p2pnet.base.tasks import call_each
 from p2pnet.base.waits import tell_listener
 from p2pnet.errors import UnreachableError
 from p2pnet.hops import refusals
@@ -93,9 +95,33 @@ async def check_trusted_online(connection: Connection) -> None:
     """Raises UnreachableError if the user's community has no trusted node online."""
     policy = await connection.policy()
     if policy.trusted and not await online_trusted(connection, policy):
-        raise UnreachableError(
-            f"the trusted nodes of {policy.name} are offline: try again when they are back"
+        raise no_trusted_error(policy)
+
+
+async def call_trusted(
+    connection: Connection, policy: Policy, request: Asks[ReplyT], timeout_s: float
+) -> dict[str, ReplyT]:
+    """Returns the replies of the online trusted nodes. Raises UnreachableError if there is none."""
+    online = await online_trusted(connection, policy)
+    if not (replies := await call_each(connection, online, request, timeout_s)):
+        raise no_trusted_error(policy, online)
+    return replies
+
+
+def no_trusted_error(policy: Policy, online: Collection[str] = ()) -> UnreachableError:
+    """The error of any lookup that no trusted node has answered, although these are `online`."""
+    if online:
+        return UnreachableError(
+            f"the trusted nodes of {policy.name} do not answer: try again in a minute"
         )
+    if policy.awaits_charter:
+        return UnreachableError(
+            f"the charter of {policy.name} has not been found yet: try again in a minute"
+        )
+    nodes = ", ".join(policy.names.get(peer) or short(peer) for peer in policy.trusted)
+    return UnreachableError(
+        f"the trusted nodes of {policy.name} are offline: try again when one is back ({nodes})"
+    )
 
 
 async def check_admitted(connection: Connection, policy: Policy) -> None:

@@ -15,7 +15,7 @@ from p2pnet.base.keys import KeyPair, peer_id_of, sha256, short
 from p2pnet.base.progress_shell import timeouts_paused
 from p2pnet.base.tasks import ask_each, call_each, cancellable
 from p2pnet.base.waits import working
-from p2pnet.client.connection import online_trusted, raise_refusal
+from p2pnet.client.connection import no_trusted_error, online_trusted, raise_refusal
 from p2pnet.client.machine_names import name_in_community
 from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
@@ -106,7 +106,7 @@ async def check_name_free(session: Session, owner: KeyPair, name: str) -> None:
     if not name:
         return
     policy = await session.policy()
-    found = (await _claiming(session, policy, name) or {}).values()
+    found = (await _claiming(session, policy, name)).values()
     if any(each.about.owner == owner.public_key or policy.accepts(each) for each, _ in found):
         raise UsageError(f"a dataset named {name!r} exists already: use another name")
 
@@ -185,14 +185,6 @@ async def keep_for_proposal(
     replies = await call_each(session, online, request, KEEP_TIMEOUT_S)
     if all(reply.HasField("refusal") for reply in replies.values()):
         raise UnreachableError(f"no online trusted node has the dataset {dataset.dataset_id}")
-
-
-def no_trusted_error(policy: Policy) -> UnreachableError:
-    """The error for when no trusted node answers."""
-    return UnreachableError(
-        f"the trusted nodes of {policy.name} store its datasets, and none can be reached: try "
-        "again when one is back"
-    )
 
 
 def _describe(samples: Samples, facts: Facts) -> records_pb2.Dataset:
@@ -288,8 +280,7 @@ async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list
     A member's dataset never shadows one that its community has accepted.
     """
     policy = await session.policy()
-    if (found := await _claiming(session, policy, name)) is None:
-        raise no_trusted_error(policy)
+    found = await _claiming(session, policy, name)
     accepted = [row for row in found.values() if policy.accepts(row[0])]
     rows = accepted or list(found.values())
     if len(rows) > 1:
@@ -305,12 +296,13 @@ async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list
     return rows[0] if rows else (None, [])
 
 
-async def _claiming(session: Session, policy: Policy, name: str) -> Held | None:
-    """The datasets that a name or id may mean; None if the trusted nodes do not answer."""
-    if policy.serves_strangers or is_network_id(name):
-        return await all_named(session, name)
-    found, statuses = await held_by_trusted(session, policy, name)
-    return None if statuses is None else found
+async def _claiming(session: Session, policy: Policy, name: str) -> Held:
+    """The datasets that a name or id may mean. Raises as `held_by_trusted`."""
+    if (policy.serves_strangers or is_network_id(name)) and (
+        found := await all_named(session, name)
+    ):
+        return found
+    return (await held_by_trusted(session, policy, name))[0]
 
 
 async def find_own(session: Session, owner: KeyPair, name: str) -> OpenDataset | None:
@@ -321,18 +313,23 @@ async def find_own(session: Session, owner: KeyPair, name: str) -> OpenDataset |
 
 async def held_by_trusted(
     session: Session, policy: Policy, name: str = ""
-) -> tuple[Held, dict[str, data_pb2.DatasetStatus] | None]:
+) -> tuple[Held, dict[str, data_pb2.DatasetStatus]]:
     """Returns a community's datasets, all or by name or id, and their statuses by id.
 
-    The statuses are None if no trusted node answers.
+    Raises:
+        UnreachableError: no trusted node answers. A swarm has none, and the result is empty.
     """
-    return await held_for_community(session, await online_trusted(session, policy), name)
+    online = await online_trusted(session, policy)
+    held, statuses = await held_for_community(session, online, name)
+    if statuses is None and not policy.serves_strangers:
+        raise no_trusted_error(policy, online)
+    return held, statuses or {}
 
 
 async def held_for_community(
     session: Session, peers: Sequence[str], name: str = ""
 ) -> tuple[Held, dict[str, data_pb2.DatasetStatus] | None]:
-    """Like `held_by_trusted`, for nodes that are or were trusted."""
+    """Like `held_by_trusted`, for nodes that are or were trusted; no statuses if none answers."""
     replies = await _list(session, peers, name)
     statuses = {each.dataset_id: each for reply in replies.values() for each in reply.statuses}
     found = {key: row for key, row in _held_in(replies).items() if key in statuses}
@@ -340,16 +337,19 @@ async def held_for_community(
 
 
 async def all_named(session: Session, name: str) -> Held:
-    """Returns all datasets with that name or id, by id, each with its announced holders."""
+    """Returns all datasets with that name or id, by id, each with its announced holders.
+
+    It needs no trusted node, so an empty result does not show that there is none.
+    """
     policy = await session.policy()
-    if held := (await held_by_trusted(session, policy, name))[0]:
+    online = await online_trusted(session, policy)
+    if held := (await held_for_community(session, online, name))[0]:
         return held
     found = _by_id(await _records(session, name))
     if not found and policy.serves_strangers:  # the DHT may have lost them, or not have them yet
         return {key: row for key, row in (await kept(session)).items() if row[0].is_named(name)}
     if found and not policy.serves_strangers:  # a record outlasts its withdrawn dataset by minutes
         request = data_pb2.ListDatasetsRequest(name=name, known=found)
-        online = await online_trusted(session, policy)
         replies = await call_each(session, online, request, LIST_DATASETS_S)
         for entry in (each for reply in replies.values() for each in reply.withdrawals):
             if entry.withdrawn_at_ms:
@@ -546,7 +546,4 @@ async def stored_datasets(session: Session) -> tuple[Held, Mapping[str, DatasetS
     policy = await session.policy()
     if policy.serves_strangers:
         return await kept(session), {}
-    held, statuses = await held_by_trusted(session, policy)
-    if statuses is None:
-        raise no_trusted_error(policy)
-    return held, statuses
+    return await held_by_trusted(session, policy)

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.tasks import ask_each
-from p2pnet.client.connection import Connection
+from p2pnet.client.connection import Connection, check_trusted_online
 from p2pnet.client.networks import NetworkInfo, belongs_to, info_of, runs_in
 from p2pnet.client.replicated_logs import QUERIED_MAX, find_logs, read_replicated_log
 from p2pnet.errors import RemoteError, UsageError
@@ -24,6 +24,9 @@ async def look_up(connection: Connection, name: str, *, ended: bool = False) -> 
     A network that has no orchestrator at present is found through its log replicas. In a community
     only its own networks are found. Of several, one on the current trusted nodes wins, and then the
     newest. Those on former trusted nodes have ended, and are found only with `ended`.
+
+    Raises:
+        UnreachableError: only trusted nodes could tell, and none does.
     """
     policy = await connection.policy()
     found: dict[str, NetworkInfo] = {}
@@ -32,6 +35,8 @@ async def look_up(connection: Connection, name: str, *, ended: bool = False) -> 
         if known is None or known.term < info.term:
             found[info.network_id] = info
     is_found = any(runs_in(policy, info) for info in found.values())
+    if not is_found:
+        await check_trusted_online(connection)
     for log in () if is_found else (await find_logs(connection, name)).values():
         with suppress(RemoteError):
             info = info_of(log, await read_replicated_log(connection, log))

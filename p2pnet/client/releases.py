@@ -54,10 +54,6 @@ async def find(connection: Connection, name: str) -> NetworkInfo:
         found = await _successor(connection, name)
     if found is None:
         await check_not_ended(connection, name)
-        await Recipients(connection, policy).check_any_is_up()
-        if policy.trusted:  # the first of them may have come back since the lookup
-            found = await look_up(connection, name)
-    if found is None:
         model, _, step = name.rpartition("@")
         if (step.isdecimal() or number_in(step)) and model and not is_network_id(model):
             raise NotFoundError(
@@ -164,7 +160,6 @@ async def _community_release(connection: Connection, policy: Policy, named: str)
             f"the governors decide on `p2pnet propose --release STEP`, {advice}"
         ) from None
     if decided is None or (found := await _running(connection, *decided)) is None:
-        await Recipients(connection, policy).check_any_is_up()
         raise UnreachableError(
             f"the release of {policy.name} is not running on its trusted nodes: try again in a "
             "minute; if they were changed, a governor must run `p2pnet charter migrate`"

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import ask_each, call_each
-from p2pnet.client.connection import Connection
+from p2pnet.client.connection import Connection, no_trusted_error
 from p2pnet.errors import UnreachableError
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import majority
@@ -94,9 +94,7 @@ async def find_logs(
     if policy.trusted and asked and not replies:
         replies = await call_each(connection, asked, request, TRUSTED_TIMEOUT_S)
         if not replies:
-            raise UnreachableError(
-                f"the trusted nodes of {policy.name} do not answer: try again in a minute"
-            )
+            raise no_trusted_error(policy, asked)
     summaries: dict[str, list[tuple[log_pb2.LogSummary, str]]] = {}
     for source, reply in replies.items():
         for log in reply.logs:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pnet.base.tasks import call_each
-from p2pnet.client.connection import online_trusted
-from p2pnet.client.datasets import LIST_DATASETS_S, no_trusted_error
+from p2pnet.client.connection import call_trusted
+from p2pnet.client.datasets import LIST_DATASETS_S
 from p2pnet.client.session import Session
 from p2pnet.records.community import Community
 from p2pnet.storage.withdrawal_table import WithdrawalTable
@@ -16,9 +15,7 @@ from p2pnet.v1.data_pb2 import ListDatasetsRequest, Withdrawal
 async def withdrawal_table(session: Session, community: Community) -> WithdrawalTable:
     """The tables of the online trusted nodes, merged. Raises UnreachableError if none answers."""
     request = ListDatasetsRequest(name=community.community_id, with_withdrawals=True)  # no datasets
-    online = await online_trusted(session, community)
-    if not (replies := await call_each(session, online, request, LIST_DATASETS_S)):
-        raise no_trusted_error(community)
+    replies = await call_trusted(session, community, request, LIST_DATASETS_S)
     table = WithdrawalTable()
     table.merge(community, (each for reply in replies.values() for each in reply.withdrawals))
     return table

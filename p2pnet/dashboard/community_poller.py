@@ -270,8 +270,6 @@ class CommunityPoller:
         community = await with_withdrawals(self._session, community)
         wanted = list(community.without_withdrawn(dict.fromkeys(wanted, 1.0)))
         held, statuses = await datasets.held_by_trusted(self._session, community)
-        if statuses is None:
-            raise UnreachableError(NO_TRUSTED)
         listed = (held[each][0] for each in wanted if each in held)
         originals = {original_of(each, statuses).dataset_id for each in listed}
         wanted += sorted(originals.intersection(held).difference(wanted))
@@ -289,8 +287,6 @@ async def waiting_datasets(session: Session, *, or_removed: bool = False) -> lis
     if (community := await session.community()) is None:
         return []
     held, statuses = await datasets.held_by_trusted(session, community)
-    if statuses is None:
-        raise UnreachableError(NO_TRUSTED)
     found = sorted((dataset for dataset, _ in held.values()), key=lambda it: it.about.created_at_ms)
     states = states_of(found, statuses, (await with_withdrawals(session, community)).mix)
     waiting = [

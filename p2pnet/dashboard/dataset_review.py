@@ -265,6 +265,4 @@ class DatasetReviewer:
         if (community := await self._session.community()) is None:
             raise NotFoundError("this node is in no community: use `p2pnet data read`")
         held, statuses = await datasets.held_by_trusted(self._session, community)
-        if statuses is None:
-            raise datasets.no_trusted_error(community)
         return await with_withdrawals(self._session, community), held, statuses

@@ -25,7 +25,7 @@ async def row_of(session: Session, dataset: OpenDataset, holders: Sequence[str])
     """Describes one dataset like `list_rows`."""
     held, statuses = await datasets.held_by_trusted(session, await session.policy())
     held[dataset.dataset_id] = dataset, list(holders)
-    return (await rows_by_id(session, held, statuses or {}))[dataset.dataset_id]
+    return (await rows_by_id(session, held, statuses))[dataset.dataset_id]
 
 
 async def rows_by_id(

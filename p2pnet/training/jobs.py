@@ -14,7 +14,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
-from p2pnet.client.connection import CALL_TIMEOUT_S, check_admitted
+from p2pnet.client.connection import CALL_TIMEOUT_S, check_admitted, no_trusted_error
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import access_of
@@ -362,10 +362,7 @@ async def all_jobs(session: Session) -> list[dict[str, Any]]:
         (policy := await session.policy()).check_found()
         if policy.trusted and not await ask_each(policy.trusted, partial(describe, session)):
             await check_admitted(session, policy)
-            raise UnreachableError(
-                f"the trusted nodes of {policy.name} are offline, so its jobs are unknown and "
-                "none advances: try again when they are back"
-            )
+            raise no_trusted_error(policy)
     if silent:
         why = f"the orchestrator of {', '.join(names[each] for each in silent)} does not answer"
         if not rows:

@@ -52,7 +52,7 @@ async def test_name_means_the_latest_release_or_that_of_a_step(tmp_path: Path) -
         ]:
             del club.swarm.records[key]
         for name in ("club", "base"):
-            with pytest.raises(UnreachableError, match="no trusted node of club is up"):
+            with pytest.raises(UnreachableError, match="the trusted nodes of club are offline"):
                 await find(name)
 
 

@@ -8,10 +8,12 @@ from contextlib import asynccontextmanager
 import pytest
 from job_swarm import FedSwarm, User, submitted
 from memory_swarm import NOTICE_S
+from memory_wire import keypair_of
 from round_jobs import ROUNDS
 
-from p2pnet.client import releases
+from p2pnet.client import datasets, releases
 from p2pnet.client.replicated_logs import SURVEY_TIMEOUT_S
+from p2pnet.client.withdrawals import withdrawals
 from p2pnet.errors import NotFoundError, UnreachableError
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -44,13 +46,22 @@ async def test_a_name_is_not_taken_for_free_while_the_trusted_node_is_slow(tmp_p
         assert (await session.look_up("tuned")).name == "tuned"
 
 
-async def test_a_trusted_node_returns_during_the_search(tmp_path, monkeypatch):
+async def test_no_lookup_takes_offline_trusted_nodes_for_absence(tmp_path):
     async with community(tmp_path) as (swarm, session, trusted):
-
-        async def return_now(connection, name):
-            swarm.thaw(trusted)
-
         swarm.freeze(trusted, noticed=True)
         await asyncio.sleep(2 * NOTICE_S)  # virtual time
-        monkeypatch.setattr(releases, "check_not_ended", return_now)
+        for look_up in (
+            lambda: session.look_up("tuned"),
+            lambda: releases.find(session, "tuned"),
+            lambda: datasets.find(session, "facts"),
+            lambda: datasets.find(session, "d" * 32),
+            lambda: datasets.check_name_free(session, keypair_of("owner"), "facts"),
+            lambda: datasets.held_by_trusted(session, swarm.community),
+            lambda: withdrawals(session),
+        ):
+            with pytest.raises(UnreachableError, match=r"club are offline: .* is back \(.+\)"):
+                await look_up()
+
+        swarm.thaw(trusted)
+        await asyncio.sleep(2 * NOTICE_S)
         assert (await releases.find(session, "tuned")).name == "tuned"

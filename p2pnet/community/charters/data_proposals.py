@@ -145,9 +145,7 @@ async def _accumulated_mix(
     signed = open_proposals.proposed_mix_changes(state, earlier)
     proposed = community.without_withdrawn(open_proposals.changed_mix(community.signed_mix, signed))
     changes = open_proposals.mix_changes(community.mix, proposed)
-    held, statuses = await datasets.held_by_trusted(session, community)
-    if statuses is None:
-        raise datasets.no_trusted_error(community)
+    held, _ = await datasets.held_by_trusted(session, community)
     for name in sorted(changes.keys() - community.mix):
         if name in held:
             await datasets.keep_for_proposal(
@@ -222,8 +220,11 @@ async def describe(session: Session, proposals: Sequence[dict[str, Any]]) -> Non
     community = await session.community() if any(map(added_by, proposals)) else None
     if community is None:
         return
-    held, statuses = await datasets.held_by_trusted(session, community)
-    rows = await rows_by_id(session, held, statuses or {})
+    try:
+        rows = await rows_by_id(session, *await datasets.held_by_trusted(session, community))
+    except UnreachableError as error:  # governors must be able to replace those nodes
+        logger.warning("the proposed data cannot be shown: %s", error)
+        rows = {}
     for proposal in proposals:
         if proposal["name"] == community.name and (added := added_by(proposal)):
             proposal["data"] = {name: rows.get(name) for name in added}

@@ -10,8 +10,7 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.text import cell
-from p2pnet.client.connection import online_trusted
-from p2pnet.client.inference.recipients import Recipients
+from p2pnet.client.connection import check_trusted_online, online_trusted
 from p2pnet.client.log_reading import read_log
 from p2pnet.client.machine_names import machine_names
 from p2pnet.client.session import NetworkInfo, Session
@@ -67,7 +66,7 @@ async def community_credits(session: Session) -> list[dict[str, Any]]:
         RemoteError: no trusted node answers.
     """
     community, _ = await communities.joined(session)
-    await Recipients(session, community).check_any_is_up()
+    await check_trusted_online(session)
     online = await online_trusted(session, community)
     reply = await ask_overview(session, online, OverviewRequest(all_credits=True))
     found = list(reply.credits)

@@ -6,12 +6,11 @@ import logging
 from dataclasses import dataclass
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.tasks import call_each
 from p2pnet.base.text import counted
-from p2pnet.client.connection import online_trusted, raise_refusal
+from p2pnet.client.connection import call_trusted, raise_refusal
 from p2pnet.client.session import Session
 from p2pnet.community.membership import communities
-from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.records.community import Community
 from p2pnet.records.seats import Seats
 from p2pnet.v1.invitations_pb2 import InvitationsRequest
@@ -44,15 +43,10 @@ async def ask_trusted(
     session: Session, community: Community, request: InvitationsRequest
 ) -> TableReplies:
     """Sends a request to all trusted nodes that are online. Raises RemoteError if none accepts."""
-    online = await online_trusted(session, community)
-    replies = await call_each(session, online, request, INVITATIONS_TIMEOUT_S)
+    replies = await call_trusted(session, community, request, INVITATIONS_TIMEOUT_S)
     accepted = {node: reply for node, reply in replies.items() if not reply.HasField("refusal")}
     if not accepted:
-        raise_refusal(next(iter(replies.values()), None))
-        raise UnreachableError(
-            f"no trusted node of {community.name} answers about seats and bans: start them, and "
-            "try again"
-        )
+        raise_refusal(next(iter(replies.values())))
     seats = Seats(community.community_id)
     for reply in accepted.values():
         seats.merge(reply.table)

@@ -15,6 +15,7 @@ import numpy as np
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets
+from p2pnet.client.connection import online_trusted
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import RemoteError, UsageError
@@ -66,7 +67,8 @@ async def find(
     if not wanted or (community := await session.community()) is None:
         return {}
     governors = {key for version in versions for key in version.governors}
-    held, _ = await datasets.held_by_trusted(session, community)
+    online = await online_trusted(session, community)  # releases are listed without them, too
+    held, _ = await datasets.held_for_community(session, online)
     stored = (dataset.about for dataset, _ in held.values())
     for about in sorted(stored, key=lambda about: about.created_at_ms):
         digest = wanted.get(about.comparison.model_digest)

@@ -53,9 +53,7 @@ async def mix_references(session: Session, action: str = "training on") -> list[
             f"one that has, or `p2pnet propose --remove-data {missing[0]}`"
         )
     suspended = suspended_authors(table, community.release_id)
-    left_out = [
-        name for name in mix if original_of(held[name][0], statuses or {}).author in suspended
-    ]
+    left_out = [name for name in mix if original_of(held[name][0], statuses).author in suspended]
     for name in left_out if len(left_out) < len(mix) else ():
         logger.warning(
             "%s stays out until the next release, since withdrawals of its author's data have "
