@@ -22,6 +22,7 @@ from p2pnet.log.replication import proposer as writing
 from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication.quorum import add_proof
 from p2pnet.log.timings import REPLICA_TIMEOUT_S, transfer_s
+from p2pnet.records.keyspace import by_distance, name_key
 from p2pnet.v1 import common_pb2, log_pb2
 
 
@@ -146,7 +147,7 @@ class LogOnPeers(Log):
         self._hints = tuple(hints)
         self._proofs: dict[int, log_pb2.Proof] = {}
         self._catching_up: set[str] = set()  # replicas that are being sent earlier entries
-        self._informing: asyncio.Task[None] | None = None  # the owner's node
+        self._informing: dict[str, asyncio.Task[None]] = {}  # by learner
         self._rng = random.Random(swarm.keypair.peer_id + network_id)
         self._tasks = TaskSet(f"the log of network {network_id}")
 
@@ -176,16 +177,34 @@ class LogOnPeers(Log):
             if history.next_slot == self._known.next_slot:
                 self._known.add(decided.entry)
                 add_proof(self._proofs, decided.entry, decided.proof)
-            self._inform_owner_node()
+            self._inform_learners()
             return decided.entry
 
-    def _inform_owner_node(self) -> None:
-        """Makes the owner's node a learner, unless it is a replica. No append waits for it."""
-        manifest = self._known.parsed_manifest
-        node = "" if manifest is None else manifest.owner_node
-        is_informing = self._informing is not None and not self._informing.done()
-        if node and node not in self._known.log_replicas and not is_informing:
-            self._informing = self._tasks.spawn(self._send_missing(node))
+    def _inform_learners(self) -> None:
+        """Sends the learners their missing entries. No append waits for that."""
+        self._informing = {node: task for node, task in self._informing.items() if not task.done()}
+        for node in self._learners():
+            if node not in self._known.log_replicas and node not in self._informing:
+                self._informing[node] = self._tasks.spawn(self._send_missing(node))
+
+    def _learners(self) -> list[str]:
+        """The owner's node, and in a swarm of two the machine that is not the only replica.
+
+        Without the log, that machine could not tell a network that waits from none.
+        """
+        manifest, replicas = self._known.parsed_manifest, self._known.log_replicas
+        if manifest is None:
+            return []
+        learners = [manifest.owner_node] if manifest.owner_node else []
+        if len(replicas) == 1 and not manifest.community:
+            others = [
+                member.peer_id
+                for member in self._swarm.members()
+                if member.alive and member.hosting and not member.community
+                if member.peer_id not in replicas
+            ]
+            learners += by_distance(name_key(manifest.name), others)[:1]
+        return learners
 
     async def _send_missing(self, node: str) -> None:
         """Sends a node the entries that it lacks, also those that are decided meanwhile."""
