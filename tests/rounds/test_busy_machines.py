@@ -28,6 +28,7 @@ from p2pnet.rounds.community.member.aggregator import Aggregator
 from p2pnet.rounds.community.orchestrator.coordinator import OUTGROWN
 from p2pnet.rounds.community.orchestrator.roster import Roster
 from p2pnet.rounds.host.round_trainer import RoundTrainer
+from p2pnet.rounds.orchestrator import round_strategy
 from p2pnet.rounds.orchestrator.round_strategy import GATHER_S
 from p2pnet.rounds.planning.job_view import JobView
 from p2pnet.training.audit import audit
@@ -202,6 +203,27 @@ async def test_an_open_swarm_repeats_a_last_step_that_lacks_samples(
         monkeypatch.setattr(RoundTrainer, "train", pausing)
         await (await base.adapter(2, rounds=1)).train(texts(24), batch_size=8)
         assert any("last step" in each.get("reason", "") for each in swarm.emitted("round_over"))
+        assert positions_in(committed) == list(range(24))
+
+
+async def test_a_trusted_node_trains_a_last_step_that_volunteers_keep_missing(
+    tmp_path, monkeypatch, committed
+):
+    monkeypatch.setattr(round_strategy, "LAST_STEP_RETRIES_MAX", 1)
+    async with lab(tmp_path) as (swarm, base):
+        train, missed = RoundTrainer.train, []
+
+        async def pausing(trainer, start, peer, *rest):
+            is_first = (attempt := len(swarm.emitted("round_begun"))) not in missed
+            if peer != swarm["a"].peer_id and start.start.step == 2 and is_first:
+                missed.append(attempt)
+                raise RefusedError("this peer has paused", code=DRAINING)
+            return await train(trainer, start, peer, *rest)
+
+        monkeypatch.setattr(RoundTrainer, "train", pausing)
+        await (await base.adapter(2, rounds=1)).train(texts(24), batch_size=8)
+        assert missed
+        assert swarm.names(swarm.emitted("round_begun")[-1]["hosts"]) == ["a"]
         assert positions_in(committed) == list(range(24))
 
 

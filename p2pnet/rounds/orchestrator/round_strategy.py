@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 GATHER_S = 20.0  # how long the first ready peer waits for others
 ROUND_RETRY_S = 5.0
-LAST_STEP_RETRIES_MAX = 3  # then the job ends without the missing samples
+LAST_STEP_RETRIES_MAX = 3  # then one machine trains that step alone
 INCOMPLETE = "the job's last step lacks a trainer's samples, so it is repeated"
 
 
@@ -237,12 +237,12 @@ class RoundStrategy(TrainingStrategy):
         if not ledger.loses_samples(reports):
             return False
         self._last_step_retries += 1
-        if has_failed := self._last_step_retries > LAST_STEP_RETRIES_MAX:
-            name = self._network.graph.name
-            logger.warning(
-                "%s ends without some samples: trainers keep missing its last step", name
-            )
-        return not has_failed
+        return True
+
+    @property
+    def _ends_alone(self) -> bool:
+        """Whether trainers keep missing the job's last step, so that one should train all of it."""
+        return self._last_step_retries >= LAST_STEP_RETRIES_MAX
 
     def _reset(self) -> None:
         self._step = self._network.committed_step

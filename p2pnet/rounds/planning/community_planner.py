@@ -79,7 +79,7 @@ def plan_community_round(job: JobView, community: CommunityView, rng: random.Ran
     if job.conditions.trainers <= 1 and able.machines[fastest].has_urgent_trial:
         # Otherwise the newcomer would have to wait for a whole round.
         decision = Decision(able.wait_for(WaitsFor.TRIAL))
-    elif job.slots == 1:
+    elif job.slots == 1 or community.is_for_trusted:
         decision = _plan_alone(job, community, able, fastest)
     else:
         decision = _plan_beside_replays(job, community, able, rng)

@@ -78,6 +78,7 @@ class CommunityView:
         mixes_precisions: the ready machines do; see `algorithm.precision`.
         last_round_s: the estimated length of the last round; infinite before the first.
         prefetching: the peers that have been fetching every round's weights.
+        is_for_trusted: a trusted node trains this round alone, as volunteers keep missing it.
     """
 
     machines: Machines
@@ -89,6 +90,7 @@ class CommunityView:
     mixes_precisions: bool = False
     last_round_s: float = math.inf
     prefetching: tuple[str, ...] = ()
+    is_for_trusted: bool = False
 
     def replays_per_update(self, volunteers: Iterable[str]) -> float:
         """The expected average for the next updates of these peers."""

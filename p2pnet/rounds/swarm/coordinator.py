@@ -235,6 +235,9 @@ class DilocoTraining(RoundStrategy):
         if not self._last_step_retries:
             self._missed.clear()
         speeds = {peer: speeds[peer] for peer in speeds if peer not in self._missed} or speeds
+        if self._ends_alone:
+            alone = max(speeds, key=lambda peer: (peer == network.referee, speeds[peer]))
+            speeds = {alone: speeds[alone]}
         if network.committed_step not in (self._after, self._new_step):  # by a rollback
             self._ledger = self._new_ledger()
         links = [network.hosts.members.get(peer) for peer in speeds]

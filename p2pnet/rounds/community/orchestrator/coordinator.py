@@ -336,7 +336,7 @@ class CommunityTraining(RoundStrategy):
             coming, members = sum(map(self._is_coming, roster.by_peer)), len(roster.by_peer)
             job = replace(job, expects_peers=members >= GROWTH_MIN * (members - coming))
         roster.round += 1  # backoffs are counted in rounds
-        plan = self._scheduler.plan(job, chain)
+        plan = self._scheduler.plan(job, chain, is_for_trusted=self._ends_alone)
         if isinstance(plan, Wait):
             roster.round -= 1
             self._wait = plan

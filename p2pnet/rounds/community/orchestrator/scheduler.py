@@ -89,9 +89,9 @@ class Scheduler:
         is_full = len(self.prefetching) >= self._prefetching_max
         return Idle.NO_SLOT.value if is_full and peer not in self.prefetching else ""
 
-    def plan(self, job: JobView, chain: RoundChain) -> RoundPlan | Wait:
+    def plan(self, job: JobView, chain: RoundChain, *, is_for_trusted: bool) -> RoundPlan | Wait:
         """Plans the next round. The caller must begin it, unless it has to wait."""
-        community = self._view(chain)
+        community = replace(self._view(chain), is_for_trusted=is_for_trusted)
         decision = plan_community_round(job, community, self._rng)
         self._remember(decision, community)
         self._ready_max = max(self._ready_count, self._ready_max if chain.last_begun else 0)
