@@ -232,7 +232,10 @@ class ListStoreShell:
             try:
                 lists.add_at(service_id, read_list(file))
             except (LocalError, RemoteError) as error:
-                advice = "delete it to start with the list in the DHT"
+                advice = (
+                    "restore it from a backup, or move it away while another member is online, "
+                    "which sends its copy"
+                )
                 why = unusable(file, error, f"cannot use {file}: {error}; {advice}")
                 self.unreadable[service_id] = why
                 logger.warning("%s", why)

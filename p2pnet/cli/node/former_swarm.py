@@ -37,7 +37,7 @@ def stored_data_error(directory: Path, readers: str) -> UsageError:
     """The error for a node that would take what it has stored into another swarm."""
     return UsageError(
         f"{directory} has networks or data of another swarm, which {readers} could download: "
-        "join with a new --data-dir, or first delete everything in this one with `p2pnet purge`"
+        "join with a new --data-dir"
     )
 
 

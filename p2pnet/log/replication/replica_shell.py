@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from p2pnet.base import clock
 from p2pnet.base.datadir import finished_files
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import LocalError, RefusedError, file_errors
 from p2pnet.hops.refusals import NO_ACCESS, NOT_IN_SERVICE
 from p2pnet.log.entries import first_claim, parse_entry
@@ -46,7 +47,15 @@ class LogReplicaService:
         self.policy: Callable[[], Policy] = lambda: SWARM_POLICY
         self._me, self._directory = key.peer_id, directory
         self._emit = emit
-        self._core = LogReplica.load(key, _read_all(directory))
+        records = _read_all(directory)
+        try:
+            self._core = LogReplica.load(key, records)
+        except LocalError as error:
+            advice = (
+                f"restore that network's folder in {directory} from a backup, or move it away, "
+                "which loses the network unless another machine has its log"
+            )
+            raise unusable(directory, error, f"{error}; {advice}") from None
         self._write(self._core.leftovers)
         self._one_at_a_time = asyncio.Lock()
         self._unwritten: list[Persist | Forget] = []  # left over if the disk was full, for example

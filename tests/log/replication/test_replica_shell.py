@@ -214,7 +214,7 @@ async def test_damage_is_reported_and_nothing_is_deleted(
     else:
         monkeypatch.setattr(replica_shell, "_SLOT_BYTES_MAX", 10)
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
-    with pytest.raises(LocalError, match=r"damaged|does not belong"):
+    with pytest.raises(LocalError, match=r"damaged.*from a backup|does not belong"):
         log_replica.again()
     assert {path.name: path.read_bytes() for path in folder.iterdir()} == before
 
