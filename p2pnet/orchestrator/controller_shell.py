@@ -292,7 +292,9 @@ class ControllerShell:
         try:
             raise_refusal(await asyncio.wait_for(self._driver.ask(make), timeout_s))
         except TimeoutError:
-            raise RefusedError("the request timed out", code=FAILED) from None
+            state = self.state
+            why = state.detail and f", since {state.graph.name} is {state.state}: {state.detail}"
+            raise RefusedError(f"the request timed out{why}", code=FAILED) from None
 
     def connect_feeder(
         self, peer_id: str, allowed: str, begin: orchestrator_pb2.TrainBegin
