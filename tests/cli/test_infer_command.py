@@ -33,6 +33,8 @@ class FakeNetwork:
             output="out",
             inputs={"x": spec},
             tensor=lambda ref: spec,
+            taken_dtype=lambda name: spec.dtype,
+            dtypes_of=lambda name: (),
             class_dim=1,
             name="net",
             tokenizer="",

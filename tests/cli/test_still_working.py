@@ -134,7 +134,7 @@ def test_bar_gives_its_count_and_a_prompt_is_quiet():
     ],
 )
 def test_commands_are_watched_unless_they_print_json(monkeypatch, command, flags):
-    def connect(_):
+    def connect(_, **options):
         raise UsageError(f"no node; {len(still_working._active)} watching")
 
     monkeypatch.setattr(CommonOptions, "connect", connect)

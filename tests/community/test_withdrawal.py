@@ -33,6 +33,7 @@ from p2pnet.storage import contributions, own_withdrawals, withdrawal_table
 from p2pnet.storage.cached_replies import cleared_for_ms
 from p2pnet.storage.dataset_service import UPKEEP_S
 from p2pnet.storage.volunteer_cache import EVICT_EVERY_S, VolunteerCache
+from p2pnet.training.feeder.batch_sender import BatchSender
 from p2pnet.v1.data_pb2 import DropDatasetRequest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -264,7 +265,12 @@ async def test_an_expired_version_is_withdrawn_too(
         assert {each.dataset_id for each in await withdrawals(club.ann.session)} == {first, second}
 
 
-async def test_one_author_stops_at_most_two_jobs(tmp_path: Path) -> None:
+async def test_one_author_stops_at_most_two_jobs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The jobs get no batches: on one host, steps take no virtual time, so that would stand still.
+    monkeypatch.setattr(BatchSender, "_send_batches", lambda *_: asyncio.Event().wait())
+
     async def register(user: AsyncClient, name: str) -> str:
         x, y = data()
         return str((await user.register_data(name, (x + len(name), y)))["dataset_id"])

@@ -150,12 +150,11 @@ async def test_what_a_founder_stored_before_stays_hers(tmp_path: Path, is_upgrad
         if is_upgraded:
             await restart_as_upgraded(swarm)
 
-        (replica,) = (node.name for node in swarm.nodes.values() if node.log_replica.histories())
         read = log_pb2.ReadLogRequest(network_id=network_id)
-        with pytest.raises(RefusedError, match="only its owner, the governors and the trusted"):
-            await swarm.ask(replica, read, by="cleo")
-        assert (await swarm.ask(replica, read, by="owner")).entries
-        for node in "ab":
+        for node in "ab":  # the log's replica, and its learner
+            with pytest.raises(RefusedError, match="only its owner, the governors and the trusted"):
+                await swarm.ask(node, read, by="cleo")
+            assert (await swarm.ask(node, read, by="owner")).entries
             assert not (await swarm.ask(node, log_pb2.ListLogsRequest(), by="cleo")).logs
             assert not await gets(swarm, "cleo", node, state.digest)
             assert await gets(swarm, "owner", node, state.digest)

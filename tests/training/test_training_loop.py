@@ -6,6 +6,7 @@ import asyncio
 import math
 import threading
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -38,7 +39,7 @@ class Decided(asyncio.Future[StepResult]):
 class Nobody:
     """A client that is connected to nothing."""
 
-    session: Any = None
+    session: Any = SimpleNamespace(allows_strangers=True)
 
     def owner(self) -> Any:
         return None

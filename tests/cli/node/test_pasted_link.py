@@ -76,7 +76,8 @@ def test_limits_are_checked_as_flags_are(tmp_path: Path) -> None:
     flags += [LimitFlag("disk", "1GiB"), LimitFlag("hours", "01:00-02:00", "config.toml")]
     node = running(tmp_path, disk_bytes=1 << 30, limit_flags=tuple(flags))
     for texts, words in (
-        ({"memory": "4"}, "no VNode fits into 4 B"),
+        ({"memory": "4"}, "give a unit, as in 4GB"),
+        ({"memory": "4B"}, "no VNode fits into 4 B"),
         ({"memory": "much"}, "--memory: 'much' is not a size"),
         ({"cpus": "nan"}, "--cpus: "),
         ({"bandwidth-up": "1kbit"}, "at least 1Mbit"),

@@ -8,6 +8,7 @@ import pytest
 from session_invariants import check_sessions
 
 from p2pnet.base.keys import RECORD, KeyPair
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
 from p2pnet.net.rpc.authentication import (
     NONCE_LIFE_S,
@@ -45,7 +46,11 @@ def let_in(table: SessionTable, keypair: KeyPair, now: float, token: bytes) -> N
 def test_a_proof_opens_a_session_for_its_author() -> None:
     table = SessionTable(DIGEST)
     reply = table.open(make_proof(ALICE, challenge(table, 0.0), DIGEST), 1.0, TOKEN)
-    assert (reply.token, reply.version, reply.lifetime_s) == (TOKEN, 2, SESSION_LIFE_S)
+    assert (reply.token, reply.version, reply.lifetime_s) == (
+        TOKEN,
+        PROTOCOL_VERSION,
+        SESSION_LIFE_S,
+    )
     assert caller(table, TOKEN, 2.0) == (ALICE.peer_id,)
     assert caller(table, b"another", 2.0) == ()
     check_sessions(table)
@@ -180,7 +185,7 @@ def test_invalid_version_range_is_malformed(theirs: tuple[int, int]) -> None:
 def test_versions_are_checked_at_each_step() -> None:
     table = SessionTable(DIGEST, (3, 4))
     with pytest.raises(VersionError):
-        challenge(table, 0.0)
+        table.challenge(session_pb2.ChallengeRequest(versions=version_range((2, 2))), 0.0, NONCE)
     reply = session_pb2.ChallengeReply(nonce=NONCE, versions=version_range((2, 3)))
     with pytest.raises(VersionError):
         make_proof(ALICE, reply, DIGEST, (1, 1))
