@@ -12,7 +12,6 @@ from typing import Any
 import click
 
 from p2pnet.base.clock import date_text
-from p2pnet.base.keys import short
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import parse_duration
 from p2pnet.cli import still_working
@@ -217,6 +216,7 @@ def invite(
 
 
 def _ask_whom_to_keep(common: CommonOptions) -> Iterator[str]:
+    from p2pnet.base.keys import short
     from p2pnet.client.swarm_invitation import members_to_keep
 
     for peer_id, name in common.ask(members_to_keep).items():
