@@ -237,7 +237,7 @@ async def test_conflicting_manifests_are_reported_once(
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda data: data[:-1], "{file}.*damaged.*delete it"),
+        (lambda data: data[:-1], "{file}.*damaged.*restore it from a backup"),
         (lambda data: seal(b"serv", 2, data[HEAD_BYTES:]), "{file}.*written by a newer p2pnet"),
     ],
     ids=["damaged", "newer"],

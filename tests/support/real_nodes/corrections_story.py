@@ -300,7 +300,7 @@ class Story:
         ann.wait_for("Learned")
         assert ann.node.client.releases() == []
         self.look(ann.page, "comparison")
-        ann.finish(ann.dialog.locator("[type=submit]").inner_text(), "Released as v1")
+        ann.finish(ann.dialog.locator("#action-buttons button").last.inner_text(), "Released as v1")
 
     def known_by(self, release: str) -> int:
         """How many facts the member's open chat gets right, once its machine has that release."""
