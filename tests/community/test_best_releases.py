@@ -44,7 +44,7 @@ async def test_the_best_step_is_chosen_across_jobs_with_the_same_validation_data
         other = tuple(side[:20] for side in data())
         for validation, step, remark in (
             (data(), 5, ""),
-            (data(), 20, "scored best at step 5"),
+            (data(), 15, "scored best at step 5"),  # the start of this run is kept
             (other, 35, ""),
             (None, 60, "its latest weights count as the best"),
         ):

@@ -64,7 +64,8 @@ def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float,
             return [row["peer_id"] for row in found]
 
         if not quarantined():  # in so short a job, the cheater may have only verified
-            p2pnet(founder, *training, "--again", "--epochs", "1000", "--detach")
+            without_epochs = training[: training.index("--epochs")]
+            p2pnet(founder, *without_epochs, "--again", "--epochs", "1000", "--detach")
         assert until(quarantined, CHEATER_S, "the cheater trains") == [cheater.peer_id]
     return first, last
 
