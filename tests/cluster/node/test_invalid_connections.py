@@ -16,6 +16,7 @@ import trio
 from swarm import Node, Swarm
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.errors import VersionError
 from p2pnet.gossip.gossip_shell import PROTOCOL as GOSSIP
 from p2pnet.gossip.messages import read_message, write_message
@@ -28,6 +29,7 @@ from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.v1 import gossip_pb2, pnode_pb2
 
 LONG_S = 30.0
+OURS, NEWER = (PROTOCOL_VERSION, PROTOCOL_VERSION), (98, 99)
 STRANGER = KeyPair.from_seed(b"s" * 32)
 DESCRIBE = "/p2pnet.v1.PNode/Describe"
 
@@ -46,7 +48,7 @@ def contact(node: Node) -> PeerContact:
     return found
 
 
-async def describe(node: Node, versions: tuple[int, int] = (2, 2)) -> pnode_pb2.DescribeReply:
+async def describe(node: Node, versions: tuple[int, int] = OURS) -> pnode_pb2.DescribeReply:
     """A valid call from an unknown peer."""
     dialer = TcpDialer(STRANGER, versions=versions)
     try:
@@ -138,8 +140,10 @@ def test_unauthenticated_grpc_client_is_refused(public_swarm: Swarm, secured: bo
 
 
 def test_grpc_version_mismatch_is_explained(public_swarm: Swarm) -> None:
-    with pytest.raises(VersionError, match=r"no protocol version in common.* 2.* 3 to 4"):
-        asyncio.run(describe(public_swarm.nodes[0], versions=(3, 4)))
+    with pytest.raises(
+        VersionError, match=rf"no protocol version in common.* {OURS[0]}.* 98 to 99"
+    ):
+        asyncio.run(describe(public_swarm.nodes[0], versions=NEWER))
     assert_well(public_swarm.nodes[0])
 
 
@@ -151,13 +155,13 @@ def test_gossip_version_mismatch_is_explained(public_swarm: Swarm) -> None:
             async with open_network(STRANGER, listen=()) as network:
                 peer_id = await network.identify(node.addr, timeout_s=LONG_S)
                 kind = gossip_pb2.GossipMessage.KIND_SYNC
-                hello = write_message(kind, Versions(3, 4))
+                hello = write_message(kind, Versions(*NEWER))
                 return await network.request(peer_id, GOSSIP, hello, timeout_s=LONG_S)
 
     reply = read_message(trio.run(main))
     assert reply.kind == gossip_pb2.GossipMessage.KIND_REFUSED
     assert reply.versions == Versions()
-    assert "speaks protocol version 2, and the other 3 to 4: update" in reply.detail
+    assert f"speaks protocol version {OURS[0]}, and the other 98 to 99: update" in reply.detail
     assert not reply.member_records
     assert_well(node)
     assert STRANGER.peer_id not in node.alive()
