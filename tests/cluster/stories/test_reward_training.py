@@ -55,7 +55,7 @@ def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float,
         importing, before, training, after, exporting = (each[1:] for each in guide[:5])
         p2pnet(founder, *importing)
         first = p2pnet(founder, *before)["reward"]
-        p2pnet(founder, *training, "--seed", str(seed))
+        p2pnet(founder, *training, "--seed", str(seed), "--allow-strangers")
         last = p2pnet(founder, *after)["reward"]
         p2pnet(member, *exporting)
 
@@ -65,7 +65,8 @@ def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float,
 
         if not quarantined():  # in so short a job, the cheater may have only verified
             without_epochs = training[: training.index("--epochs")]
-            p2pnet(founder, *without_epochs, "--again", "--epochs", "1000", "--detach")
+            longer = "--again", "--epochs", "1000", "--detach", "--allow-strangers"
+            p2pnet(founder, *without_epochs, *longer)
         assert until(quarantined, CHEATER_S, "the cheater trains") == [cheater.peer_id]
     return first, last
 
