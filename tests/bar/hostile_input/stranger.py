@@ -24,6 +24,7 @@ import zstandard
 from fuzz.mutations import mutated
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.errors import P2PNetError
 from p2pnet.hops.frames import first_frame
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
@@ -66,7 +67,7 @@ FIND = kad_pb2.KadMessage(type=kad_pb2.KadMessage.FIND_NODE, key=KEY)
 GET = kad_pb2.KadMessage(type=kad_pb2.KadMessage.GET_VALUE, key=KEY)
 HELLO_MEMBERS = gossip_pb2.GossipMessage(
     kind=gossip_pb2.GossipMessage.KIND_SYNC,
-    versions=common_pb2.VersionRange(min=2, max=2),
+    versions=common_pb2.VersionRange(min=PROTOCOL_VERSION, max=PROTOCOL_VERSION),
     member_records=[common_pb2.Signed(payload=b"nobody", signature=bytes(64))],
 )
 MESSAGES = {
