@@ -28,6 +28,7 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify
 from unframer import Unframer
 
 from p2pnet.base import keys
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.dht import wire
 from p2pnet.errors import RemoteError
 from p2pnet.gossip.messages import read_message
@@ -150,7 +151,7 @@ HUGE = {
         read_message,
         lambda: written(
             gossip_pb2.GossipMessage(
-                versions=common_pb2.VersionRange(min=2, max=2),
+                versions=common_pb2.VersionRange(min=PROTOCOL_VERSION, max=PROTOCOL_VERSION),
                 member_records=[common_pb2.Signed()] * MANY,
             )
         ),

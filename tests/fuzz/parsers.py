@@ -35,6 +35,7 @@ from p2pnet.base import keys
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import parse_canonical, parse_message
 from p2pnet.base.versioned_files import seal, unseal
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.bootstrap.link import Link, parse_link
 from p2pnet.bootstrap.sources import parse_list
 from p2pnet.dht import dht_events as ev
@@ -665,7 +666,7 @@ class Gossiper:
 
 CERTIFICATE = make_certificate()
 CHALLENGE = session_pb2.ChallengeReply(
-    nonce=bytes(32), versions=common_pb2.VersionRange(min=2, max=2)
+    nonce=bytes(32), versions=common_pb2.VersionRange(min=PROTOCOL_VERSION, max=PROTOCOL_VERSION)
 )
 PROOF = session_pb2.SessionProof(
     nonce=bytes(32), certificate_digest=bytes(32), versions=CHALLENGE.versions
