@@ -38,7 +38,8 @@ def remainders_of(entry: Withdrawal) -> list[str]:
 
 def predecessors(dataset_ids: Iterable[str], withdrawals: Iterable[Withdrawal]) -> list[Withdrawal]:
     """The withdrawals of which these datasets have remained. Their datasets had these examples."""
-    by_remainder = {it.remainder: it for it in withdrawals if it.remainder and not it.is_rival}
+    counted = (entry for entry in withdrawals if not entry.is_rival)
+    by_remainder = {entry.remainder: entry for entry in counted if entry.remainder}
     found = []
     for name in dataset_ids:
         while (earlier := by_remainder.pop(name, None)) is not None:

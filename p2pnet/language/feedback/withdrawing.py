@@ -244,9 +244,8 @@ class Withdrawer:
         if saved_at:  # an expired contribution had all examples that were saved by then
             since_ms = int(1000 * min(saved_at).timestamp())
             expired = (each for each in entries if each.dataset_id not in self.held)
-            self.whole(
-                [it for it in expired if it.are_chat_examples and it.created_at_ms >= since_ms]
-            )
+            from_chat = (entry for entry in expired if entry.are_chat_examples)
+            self.whole([entry for entry in from_chat if entry.created_at_ms >= since_ms])
 
     async def _choose_rows(
         self, entry: Withdrawal, records: StoredRecords, numbers: frozenset[int]
