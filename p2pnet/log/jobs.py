@@ -162,6 +162,11 @@ class Job:
         return self.end is None or self.end.state == INTERRUPTED
 
     @property
+    def is_done(self) -> bool:
+        """Whether it has ended with all its steps trained."""
+        return self.end is not None and self.end.state == DONE
+
+    @property
     def all_scores(self) -> tuple[log_pb2.JobScore, ...]:
         """The most recent validation scores, including the inherited ones."""
         return (*self.inherited.scores, *self.scores)[-SCORES_KEPT:]

@@ -15,7 +15,7 @@ from p2pnet.errors import ForgedError
 from p2pnet.log.entries import access_in
 from p2pnet.log.frozen import is_frozen, with_frozen
 from p2pnet.log.history import History, check_entry
-from p2pnet.log.jobs import DONE, begun
+from p2pnet.log.jobs import begun
 from p2pnet.records.access import Access
 from p2pnet.records.datasets import dataset_id_of
 from p2pnet.v1 import common_pb2, log_pb2
@@ -57,7 +57,7 @@ def _why_unlisted(entry: log_pb2.LogEntry, history: History) -> str:
     if step <= (history.genesis.step if history.genesis else 0):  # the initial weights
         return ""
     # Steps that a job had already decided are committed after it is stopped.
-    by_job = job is not None and step <= job.last_step and not (job.end and job.end.state == DONE)
+    by_job = job is not None and step <= job.last_step and not job.is_done
     return why_data_denied(access, name, job.begin if job is not None and by_job else None)
 
 

@@ -29,7 +29,6 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.history import History
-from p2pnet.log.jobs import DONE, Job
 from p2pnet.log.unverified_updates import unverified_of
 from p2pnet.log.verdicts import quarantine_ends
 from p2pnet.training.data.new_examples import changes_since
@@ -143,13 +142,9 @@ async def interrupted_continuation(
         return None
     if community.release and community.release.of in network.lineage:
         return None
-    if (job := log.job) and (job.is_unfinished or job.begin.after_step or _is_done(job)):
+    if (job := log.job) and (job.is_unfinished or job.begin.after_step or job.is_done):
         return None
     return network, log
-
-
-def _is_done(job: Job) -> bool:
-    return job.end is not None and job.end.state == DONE
 
 
 async def check_resumable(session: Session, log: History, data: TrainingData) -> None:
@@ -205,7 +200,7 @@ def _finished_commit(log: History, release: Release) -> Commit:
     assert log.genesis is not None
     job, commit = log.job, log.restorable.get(release.step)
     if not (
-        job and commit and _is_done(job)
+        job and commit and job.is_done
         and (job.begin.after_step, job.last_step) == (0, release.step)
         and job.begin.HasField("facts")
         and job.begin.rehearsal.keeps_base == log.genesis.inherited.provenance.HasField("continued")

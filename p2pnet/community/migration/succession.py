@@ -15,7 +15,7 @@ from p2pnet.log.credits import credits
 from p2pnet.log.entries import peek
 from p2pnet.log.frozen import States, is_frozen
 from p2pnet.log.history import History
-from p2pnet.log.jobs import DONE, begun, datasets_of, queue_digest
+from p2pnet.log.jobs import begun, datasets_of, queue_digest
 from p2pnet.log.moved_jobs import inherited_job, moved_commit
 from p2pnet.log.provenance import provenance_of
 from p2pnet.log.replication.quorum import majority
@@ -205,8 +205,7 @@ def job_to_move(ended: History, step: int) -> log_pb2.InheritedJob | None:
     job = ended.job
     if job is None or step not in ended.restorable or step <= job.begin.after_step:
         return None
-    is_done = job.end is not None and job.end.state == DONE
-    if is_done and not (job.all_scores or job.kept):
+    if job.is_done and not (job.all_scores or job.kept):
         return None
     return inherited_job(job, ended.restorable[step])
 
